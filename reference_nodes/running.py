@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from math import inf
 from typing import Any, Protocol
@@ -50,6 +50,10 @@ class NodeController(Protocol):
 
     def document(self) -> dict[str, Any]:
         """Return the ``up`` section of the node's status document (docs/reference/status.md)."""
+        ...
+
+    def stranded_models(self) -> dict[str, int | None]:
+        """Return the loaded models that need this machine, each with the progress of its move if another takes it."""
         ...
 
     async def wish(self, model: str) -> None:
@@ -105,6 +109,8 @@ class Node:
         """address of its HTTP API"""
         self.embedding_contexts: Callable[[], dict[str, int]] = dict
         """returns the context length of each embedding model that its HTTP API has loaded, by name"""
+        self.release_embeddings: Callable[[float], Awaitable[None]] | None = None
+        """unloads idle embedding models until this many bytes are free"""
         self.stored_members: tuple[float, dict[str, str]] = -inf, {}
         """when the cluster's members were last read from disk, and their names by node ID"""
         self.caller_stores = WeakSet[CallerStore]()

@@ -19,7 +19,7 @@ DEFAULT_FOLDERS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 _DEFAULT_PLACE = ("registry.ollama.ai", "library")
 """The host and namespace that a name may omit."""
 MEDIA_TYPE = "application/vnd.ollama.image."
-WEIGHTS, ADAPTER = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter"
+WEIGHTS, ADAPTER, PROJECTOR = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter", f"{MEDIA_TYPE}projector"
 
 
 def folders() -> list[Path]:

@@ -20,6 +20,7 @@ GROUPS = {
         "ps": "list the models that are loaded in the cluster",
         "rm": "delete a model from this machine",
         "show": "show a model's details, engine and draft models",
+        "set": "give a model its own settings, or an alias",
         "cache": "show or clear the prompts that are cached on disk",
     },
     "cluster administration": {
@@ -54,7 +55,7 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 LAB_COMMANDS = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim", "cache", "launch")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim", "cache", "launch", "set")
 """Commands that make no TLS connections, and so ignore ``SSLKEYLOGFILE``."""
 
 

@@ -16,7 +16,7 @@ from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, count, home_of
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.display.progress import say
-from reference_nodes.local.drain_files import read_report, write_request
+from reference_nodes.local.drain_files import read_report, read_stranded, stranded_text, write_request
 
 POLL_INTERVAL_S = 0.1
 MAX_TIMEOUT_S = 86_400
@@ -106,8 +106,12 @@ async def _drain(args: argparse.Namespace) -> int:
     seconds = round(time.monotonic() - begin, 1)
     report = read_report(directory, process)
     failed = report is not None and any(report)
+    stranded = [] if report is None else read_stranded(directory)
+    if stranded and not args.json:
+        say(f"warning: {stranded_text(stranded)}")
     if args.json:
-        print(json.dumps({"drained": not failed, "seconds": seconds, "lost": report and report._asdict()}))
+        lost = report and report._asdict()
+        print(json.dumps({"drained": not failed, "seconds": seconds, "lost": lost, "unavailable": stranded}))
     elif failed:
         say(f"error: after {seconds:g} s, {report}. Their clients must retry")
     else:

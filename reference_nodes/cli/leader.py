@@ -31,6 +31,7 @@ from reference_nodes.cli.request_options import request_of
 from reference_nodes.cli.response_display import document, report_cutoff, report_stall, summary_text, wire_bytes
 from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.cluster.diagnosis import tokenizer_advice
+from reference_nodes.cluster.model_settings import ModelSettings, settings_for
 from reference_nodes.cluster.status_view import StatusView
 from reference_nodes.display.names import drafter_names, peer_status
 from reference_nodes.display.progress import say
@@ -175,18 +176,32 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
             if client_name(args) != CLIENT_NAME and not args.peer:
                 say("note: this machine's node rejects clients that use its own identity; rejoin to get a separate one")
             raise
-        link, offers = await _with_model(args, node, link, quorum)
+        link, offers, names = await _with_model(args, node, link, quorum)
         offered = tuple(offers)
         with download_from_peers(node):
-            vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
+            settings = settings_for(names, node.reports.named_settings)
+            vocabulary = await trio.to_thread.run_sync(_vocabulary_as, args.model, offers, names, settings)
         if quorum and not await gather_voters(node) and not args.quiet:
             known = len(node.links_to(Role.VOTER))
             say(f"note: only {known} voter(s) found; if they fail, the response cannot resume. Add more with --peer.")
         yield Leader(args, node, link, vocabulary, offered, quorum)
 
 
-async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: bool) -> tuple[Link, dict[str, bytes]]:
-    """Return the leader to use, and the vocabulary digests of the candidate target models, by name.
+def _vocabulary_as(
+    wanted: str | None, offers: Mapping[str, bytes], names: tuple[str, ...], settings: ModelSettings
+) -> Vocabulary:
+    """Like :func:`vocabulary_for`, with the settings of the :attr:`Serve.names` of a request."""
+    if not names or (names == tuple(offers) and settings == ModelSettings()):
+        return vocabulary_for(wanted, tuple(offers), offers)
+    ((served, digest),) = offers.items()
+    vocabulary = vocabulary_for(wanted if len(names) == 1 else None, names[:1], {names[0]: digest})
+    return vocabulary.customized(served, names[0], settings)
+
+
+async def _with_model(
+    args: argparse.Namespace, node: Node, link: Link, voting: bool
+) -> tuple[Link, dict[str, bytes], tuple[str, ...]]:
+    """Return the leader to use, the vocabulary digests of the candidate targets by name, and :attr:`Serve.names`.
 
     The target is ``--model``, or else the cluster's model, wherever it is served or can be loaded. Without either, or
     if no machine knows ``--model``, the candidates are the targets of the leader at ``link``.
@@ -203,15 +218,15 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
             raise decision.error()
         default = chosen_model(node)
         if args.model or (served(link) and default is None):
-            return link, served(link)
-        return link, await _model_behind(node, link, default)
+            return link, served(link), ()
+        return link, await _model_behind(node, link, default), ()
     name = decision.name
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
     leaders.sort(key=lambda each: (node.is_draining(each), each is not link))
     having = [each for each in leaders if name in served(each)]
     if not having and not link.up:
         having = [node.peers.links[await node.leader_link(None, args.wait, voting=voting)]]
-    return (*having, link)[0], {name: served()[name]}
+    return (*having, link)[0], {name: served()[name]}, decision.names
 
 
 def _served_name(model: str) -> str:

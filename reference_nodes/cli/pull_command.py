@@ -24,7 +24,8 @@ def add(parsers: Any) -> None:
         "Download a model from the Hugging Face hub, resuming an interrupted download. Other commands download what "
         "they need automatically. smollm2 is stored in the data directory, and ORG/NAME in the Hugging Face cache. "
         "HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and the token from `hf auth login` are honored. A local directory or "
-        ".gguf file, or ollama:NAME, is registered without being copied, so that it is listed and loads by name.",
+        ".gguf file, or ollama:NAME, is registered without being copied, so that it is listed and loads by name. "
+        "`ollama:` alone registers all of Ollama's models.",
         "dsdp pull smollm2                               SmolLM2-135M-Instruct, 269 MB\n"
         "dsdp pull Qwen/Qwen3-0.6B                       safetensors weights\n"
         "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF       GGUF; prefers Q4_K_M\n"
@@ -42,6 +43,28 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    return _pull_ollama_store(args) if args.model == "ollama:" else _pull(args)
+
+
+def _pull_ollama_store(args: argparse.Namespace) -> int:
+    """Register each of Ollama's models. One that fails does not stop the others."""
+    from dsdpmodels.base import BackendError, ModelError
+    from dsdpmodels.files.ollama_models import folders, installed
+
+    if not (names := installed()):
+        places = " or ".join(map(str, folders()))
+        raise ModelError(f"Ollama has no models in {places}. If they are elsewhere, set OLLAMA_MODELS")
+    failed = False
+    for name in names:
+        try:
+            _pull(argparse.Namespace(**vars(args) | {"model": name}))
+        except (ModelError, BackendError) as error:
+            say(f"error: {name} was not registered: {error}")
+            failed = True
+    return int(failed)
+
+
+def _pull(args: argparse.Namespace) -> int:
     from dsdpmodels._download import header_check as judge_download
     from dsdpmodels._engine_selection import checked_engine as served_by
     from dsdpmodels._head_selection import fetch_head
@@ -80,7 +103,7 @@ def run(args: argparse.Namespace) -> int:
         if files.kind == "embedding" and (model := EmbeddingModel.at(files.name, files.directory)):
             if model.refusal:
                 raise UnsupportedModel(f"this model is not supported, so requests for it will fail: {model.refusal}")
-            say("This is an embedding model. A node on this machine serves it at /v1/embeddings and /api/embed.")
+            say("This is an embedding model. The cluster serves it at /v1/embeddings and /api/embed.")
             model.check_engine()
         elif files.kind == "head":
             say("This is a draft head. Pass it to --draft-model on the machine that runs its model.")

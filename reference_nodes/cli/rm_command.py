@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
 
     models = list(map(canonical_name, args.models))
     if not args.force and (risk := run_trio(removal_risk, args, models)):
-        raise ModelInUse(risk, "Nothing was deleted. Stop the node with `dsdp stop` first, or add --force.")
+        raise ModelInUse(risk, "Nothing was deleted. Unload it with `dsdp stop MODEL` first, or add --force.")
     for model in models:
         remove(model, args.json)
     return 0

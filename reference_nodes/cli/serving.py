@@ -143,9 +143,9 @@ async def serve(
             json_line(event="loading")
             await trio.sleep(LOADING_INTERVAL_S)
 
-    def store_report(report: DrainReport) -> None:
+    def store_report(report: DrainReport, *stranded: str) -> None:
         if identity is not None and findable:
-            write_report(identity.directory, report)
+            write_report(identity.directory, report, *stranded)
 
     def store_url(side: HttpSide) -> None:
         if identity is not None and findable:

@@ -95,7 +95,7 @@ async def _status(args: argparse.Namespace) -> int:
 
 def _summary(overview: Overview, nodes: list[dict[str, Any]], verbose: bool = False) -> str:
     speed = overview.speed(every_pair=verbose)
-    closing = filter(None, (overview.activity(), *speed, overview.pool(), overview.survival()))
+    closing = filter(None, (*overview.models(), overview.activity(), *speed, overview.pool(), overview.survival()))
     routes = "\n".join(route_lines([trusted_fields(StatusView(node)) for node in nodes]))
     blocks = "\n  ".join(overview.lines()), figures(overview.parts()), routes, "\n".join(closing)
     return without_clauses("\n\n".join(filter(None, blocks)))

@@ -16,7 +16,9 @@ from dsdproto._replicas import replica_ids, weights_in_text
 from dsdproto.registry import ModelState, Role
 from dsdproto.roles.client import Started
 from dsdproto.wire.messages import ModelOffer, NodeReport
+from reference_nodes.cluster.demands import version_of
 from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.model_reports import record_of
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.cluster.placement import Machine, ModelCapacity, answers, copies, plan
 from reference_nodes.cluster.placement.machines import PooledSpan
@@ -96,7 +98,8 @@ class Availability:
     @property
     def is_loading(self) -> bool:
         """Whether a standby has begun to download or load."""
-        return self.cause is None and any(each.holds and not each.ready for each in self.standbys.values())
+        records = [record_of(each, self.need.model) for each in self.standbys.values()]
+        return self.cause is None and any(each and each.holds and not each.ready for each in records)
 
     def load_error_text(self, machine_name: Callable[[str], str] = brief_id) -> str:
         """Return where and why loading failed, or an empty string."""
@@ -133,10 +136,11 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     members = _members(nodes)
     desired = desired or max(filter(None, map(desired_of, members.values())), default=None)
     is_default = desired is not None and desired.model == need.model
-    desired = desired if desired and is_default else DesiredModel(0, need.model)
+    records = {node: record for node, report in members.items() if (record := record_of(report, need.model))}
+    desired = desired if desired and is_default else version_of(need.model, list(records.values()))
     (_, *machines), layers = machines_of(Machine(""), 1, nodes, desired)
     with_files = machines
-    has_files = can_get_files(desired, nodes)
+    has_files = can_get_files(desired, nodes, from_hub=is_default)
     machines = machines if has_files else without_downloads(machines)
 
     offers = _complete_offers(need.model, nodes, machines, layers)
@@ -144,11 +148,11 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     verifiers = {node: offer for node, offer in offers.items() if node not in unfit}
     if verifiers or unfit:  # Placement loads no further copy for one request.
         standbys = {}
-    elif is_default:
-        standbys = {node: members[node] for node in _planned(machines, layers) if node in members}
     else:
-        loadable = ModelState.STORED, ModelState.LOADING
-        standbys = {node: report for node, report in members.items() if _state_in(report, need.model, loadable)}
+        # A member checks its capacity for other models than the default only once a request names them.
+        unchecked = [] if is_default else [x for x in members if x not in records or records[x].room is None]
+        loadable = [x for x in unchecked if _state_in(members[x], need.model, (ModelState.STORED, ModelState.LOADING))]
+        standbys = {node: members[node] for node in _planned(machines, layers) or loadable if node in members}
     limits = [offer.max_context for offer in (verifiers or offers).values()]
     configured = [report.max_context for report in standbys.values() if report.max_context]
     max_context = max(limits) if limits else min(configured, default=None)
@@ -162,9 +166,9 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
         cause = None if will_lead or any(Role.LEADER in each.hello.roles for each in nodes) else Cause.LEADER
     elif unfit:
         cause = min(unfit.values(), key=list(Cause).index)
-    elif not is_default:
-        cause = Cause.LOAD if error else Cause.NO_MACHINE
-    elif all(each.room is not None for each in machines):
+    elif not is_default and not any(each.stored or each.holds for each in records.values()):
+        cause = Cause.LOAD if error else Cause.FILES if records else Cause.NO_MACHINE
+    elif not is_default or all(each.room is not None for each in machines):
         # A machine whose download has failed reports no capacity, so files may be all that it lacks.
         needs_files = not has_files and bool(error or _planned(with_files, layers))
         cause = _why_not_placed(machines, bool(nodes), needs_files, bool(error))
@@ -175,15 +179,21 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     return Availability(need, verifiers, standbys, cause, max_context, error, may_grow)
 
 
-def can_get_files(desired: DesiredModel, nodes: Iterable[Peer]) -> bool:
-    """Return whether a machine could download the whole model, from the hub or from one of these nodes."""
-    if not desired.weights and not desired.model.startswith("ollama:"):  # The name alone identifies it (clause PL-5).
+def can_get_files(desired: DesiredModel, nodes: Iterable[Peer], *, from_hub: bool = True) -> bool:
+    """Return whether a machine could download the whole model from one of these nodes, or else ``from_hub``."""
+    if from_hub and not desired.weights and not desired.model.startswith("ollama:"):  # Its name identifies it (PL-5).
         return True
     for report in (each.report for each in nodes if each.report):
         node = report.node
         if report.leaving:  # A draining node shares until it stops.
             return True
-        if node and (node.stored or (node.holds == (0, 0) and node.ready)) and shares(node, desired.model):
+        record = node and record_of(node, desired.model)
+        if (
+            node
+            and record
+            and (record.stored or (record.holds == (0, 0) and record.ready))
+            and shares(node, record.name)
+        ):
             return True
     return False
 

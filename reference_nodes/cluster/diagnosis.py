@@ -61,7 +61,13 @@ class Diagnosis:
         unlimited = [each for each in self._documents if not is_limited(each)]
         # A model is expected if `dsdp up` places it, a pipeline runs it, or a stage holds layers for another machine.
         wanted = {each[section]["model"].text for each in unlimited for section in ("up", "group", "stage")}
-        self.down = sorted(wanted - {"", *self.answering})
+        # The machine with the most links knows most.
+        sections = [each["up"] for each in sorted(unlimited, key=lambda each: len(list(each["links"])))]
+        self._models = {each["name"].text: each for section in sections for each in section["models"]}
+        self._loadable = sorted(name for name, each in self._models.items() if each["state"].text == "loadable")
+        wanted |= {name for name, each in self._models.items() if each["kept"] and each["state"].text == "unavailable"}
+        others = {name for name, each in self._models.items() if not (each["default"] or each["kept"])}
+        self.down = sorted(wanted - {"", *self.answering, *self._loadable, *others})
         """Names of the models that should be available, but are not."""
         self._only_engines = not leaders and any("engine" in each.roles for each in self._machines)
         self.ready = bool(self.answering or self._only_engines) and not self.down
@@ -90,6 +96,7 @@ class Diagnosis:
         phrases = [
             "an inference engine is connected" if self._only_engines else "",
             _with_verb(self.answering, "is available", "are available"),
+            _with_verb([x for x in self._loadable if x not in self.answering], "loads on request", "load on request"),
             _with_verb(self.down, "is unavailable", "are unavailable"),
         ]
         state = "; ".join(filter(None, phrases)) or "no model is available"
@@ -116,6 +123,9 @@ class Diagnosis:
         # Every machine reports the same cluster-wide problem, so only the first one is quoted.
         senders = {each.document["up"]["trouble"].text: each.name for each in reversed(self._machines)}
         yield from (Finding("not-placed", f"{name}: {text.rstrip('.')}.") for text, name in senders.items() if text)
+        for name in (x for x in self.down if x in self._models and not (any(senders) and self._models[x]["default"])):
+            if self._models[name]["state"].text == "unavailable":
+                yield Finding("not-placed", f"{name}: {self._models[name]['reason'].text.rstrip('.')}.")
         names = names_in(*self._documents)
         for machine in self._machines:
             document = machine.document
@@ -153,6 +163,8 @@ class Diagnosis:
         groups = [group for each in self._documents if (group := each["group"]) and not group["whole"]]
         if groups:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
+        if self.down and all(x in self._models and self._models[x]["state"].text == "unavailable" for x in self.down):
+            return []
         if managed := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
             return [] if any(section["trouble"] for section in managed) else [RECOVERING]
         if not self._has_leader:

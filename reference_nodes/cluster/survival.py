@@ -9,6 +9,7 @@ from typing import Any
 
 from dsdproto._replicas import weight_ids
 from dsdproto.registry import MAX_NEIGHBOURS, Role
+from dsdpsystem._processes import quoted
 from reference_nodes.cluster.availability import COPY_ADVICE, Availability, Cause, Need, can_get_files, who_can_serve
 from reference_nodes.cluster.model_register import DesiredModel
 from reference_nodes.cluster.peer import Peer
@@ -19,7 +20,7 @@ from reference_nodes.cluster.survival_text import (
     is_reproducible,
     survival_text,
 )
-from reference_nodes.cluster.view import id_text
+from reference_nodes.cluster.view import desired_of, id_text
 
 MIN_VOTERS = 3
 """Minimum number of voters for a majority to remain after one of them fails."""
@@ -36,6 +37,7 @@ _REASONS = {
     Cause.MEMORY: f"{_NO_OTHER}, for lack of memory.",
     Cause.ROLES: f"{_NO_OTHER}, because their roles are pinned.",
 }
+_REGISTER_ADVICE = "copy them to another machine, and run `dsdp pull PATH` there"
 _KEEP_COPY_ADVICE = "restart another machine with `dsdp up --roles leader,verifier,voter`, which keeps a copy"
 
 
@@ -68,12 +70,15 @@ class Loss:
     """if responses fail: whether one of the remaining machines has the memory for the whole model"""
 
 
-def predict_losses(desired: DesiredModel, nodes: Sequence[Peer]) -> list[Loss]:
-    """Return the effect of losing each machine, or nothing if the model is unavailable already."""
-    now = who_can_serve(Need(desired.model), nodes, desired)
+def predict_losses(model: str, desired: DesiredModel | None, nodes: Sequence[Peer]) -> list[Loss]:
+    """Return the effect on a model of losing each machine, or nothing if it is unavailable already.
+
+    :param desired: its version, if the machines download it without a request.
+    """
+    now = who_can_serve(Need(model), nodes, desired)
     if not now.verifiers or now.cause:
         return []
-    views = [each for each in _partial_views(nodes) if _is_served(desired, each[1])]
+    views = [each for each in _partial_views(nodes) if _is_served(model, desired, each[1])]
     losses = []
     for lost in _machines(nodes):
         loss = _predict(desired, now, nodes, lost)
@@ -85,15 +90,15 @@ def predict_losses(desired: DesiredModel, nodes: Sequence[Peer]) -> list[Loss]:
     return losses
 
 
-def _is_served(desired: DesiredModel, nodes: Sequence[Peer]) -> bool:
-    found = who_can_serve(Need(desired.model), nodes, desired)
+def _is_served(model: str, desired: DesiredModel | None, nodes: Sequence[Peer]) -> bool:
+    found = who_can_serve(Need(model), nodes, desired)
     return bool(found.verifiers) and not found.cause
 
 
-def _predict(desired: DesiredModel, now: Availability, nodes: Sequence[Peer], lost: tuple[str, ...]) -> Loss:
+def _predict(desired: DesiredModel | None, now: Availability, nodes: Sequence[Peer], lost: tuple[str, ...]) -> Loss:
     began_at = next((offer for node, offer in now.verifiers.items() if node in lost), None)
     rest = [each for each in nodes if id_text(each.hello.node_id) not in lost]
-    after = who_can_serve(Need(desired.model, weights=weight_ids(began_at) if began_at else None), rest, desired)
+    after = who_can_serve(Need(now.need.model, weights=weight_ids(began_at) if began_at else None), rest, desired)
     if after.cause or not (after.verifiers or after.standbys):
         capacities = [each.report.node.room for each in rest if each.report and each.report.node]
         return Loss(lost, Outcome.FAILS, after.cause, copy_fits=any(each and each.whole for each in capacities))
@@ -130,24 +135,29 @@ def _partial_views(nodes: Sequence[Peer]) -> Iterator[tuple[str, list[Peer]]]:
                 yield id_text(each.hello.node_id), view
 
 
-def survival(desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: Names) -> dict[str, Any]:
-    """Return the ``survival`` field of the status (docs/reference/status.md). ``nodes`` includes the caller's own."""
-    losses = predict_losses(desired, nodes) if desired else []
-    if desired is None or not losses:
-        text = f"{desired.model if desired else 'The model'} is currently unavailable."
-        return {"safe": False, "text": text, "losses": []}
+def survival(model: str, desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: Names) -> dict[str, Any]:
+    """Return a model's ``survival`` field of the status (docs/reference/status.md).
+
+    ``nodes`` includes the caller's own. For ``desired``, see :func:`predict_losses`.
+    """
+    if not (losses := predict_losses(model, desired, nodes)):
+        return {"safe": False, "text": f"{model or 'The model'} is currently unavailable.", "losses": []}
+    is_shared = can_get_files(desired or DesiredModel(0, model, ""), nodes, from_hub=desired is not None)
+    defaults = [desired_of(each.report.node) for each in nodes if each.report and each.report.node]
+    advice = f"run `dsdp set {quoted(model)} --keep`" if is_shared and not desired else _REGISTER_ADVICE
+    advice = "" if any(each and each.model == model for each in defaults) else advice
 
     def name(loss: Loss) -> str:
         first, *others = sorted(map(machine_name, loss.nodes))
         return f"{first} (with {', '.join(others)})" if others else first
 
-    safe, sentences = False, list(_interruptions(losses, name, can_get_files(desired, nodes)))
+    safe, sentences = False, list(_interruptions(losses, name, is_shared, advice))
     if not sentences:
         safe, text = _quorum(nodes, losses, machine_name)
         sentences = [text]
     sentences += [context_limit_text(name(x), x.max_context, x.context_may_grow) for x in losses if x.max_context]
     if any(each.same_tokens is False for each in losses):
-        offers = who_can_serve(Need(desired.model), nodes, desired).verifiers.values()
+        offers = who_can_serve(Need(model), nodes, desired).verifiers.values()
         sentences.append(engines_text(engine_name(offer.profile_text) for offer in offers))
     return {
         "safe": safe and not any(each.max_context for each in losses),
@@ -177,13 +187,18 @@ def _machines(nodes: Sequence[Peer]) -> list[tuple[str, ...]]:
     return sorted(tuple(sorted(group)) for group in groups.values())
 
 
-def _interruptions(losses: Sequence[Loss], name: Callable[[Loss], str], is_shared: bool) -> Iterator[str]:
-    """Yield a sentence for each way in which a loss ends or pauses responses."""
+def _interruptions(losses: Sequence[Loss], name: Callable[[Loss], str], is_shared: bool, advice: str) -> Iterator[str]:
+    """Yield a sentence for each way in which a loss ends or pauses responses.
+
+    :param advice: how to get the files to a second machine; empty for the default model.
+    """
     fatal = [each for each in losses if each.outcome is Outcome.FAILS]
     for cause in dict.fromkeys(each.cause for each in fatal):
         names = " or ".join(sorted(name(each) for each in fatal if each.cause is cause))
         reason = _REASONS.get(cause or Cause.NO_MACHINE, f"{_NO_OTHER}.")
-        if cause is Cause.FILES:
+        if cause is Cause.FILES and advice:
+            reason += f" To prevent that, {advice}."
+        elif cause is Cause.FILES:
             can_keep_copy = is_shared and all(each.copy_fits for each in fatal if each.cause is cause)
             reason += f" To prevent that, {_KEEP_COPY_ADVICE if can_keep_copy else COPY_ADVICE}."
         yield f"Active responses are lost if {names} fails: {reason}"

@@ -1,4 +1,4 @@
-"""Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O.
+"""Convert peers' reports into the placement policy's view of the cluster for one model. No I/O.
 
 For each peer, the policy needs the half-open range of layers that it has or is loading, and how much of the model fits
 in its memory. A peer whose certificate limits its roles is trusted less.
@@ -15,9 +15,10 @@ from functools import lru_cache
 
 from dsdproto._durations import wire_us
 from dsdproto.identity import node_id_text, parse_node_id
-from dsdproto.registry import MAX_REASON, Role
+from dsdproto.registry import MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
 from reference_nodes.cluster.model_register import UNKNOWN, DesiredModel, ModelRegister
+from reference_nodes.cluster.model_reports import record_of
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.cluster.placement import Machine, ModelCapacity, Span
 from reference_nodes.cluster.placement.machines import LayerFailure, LinkSpeed, PooledSpan, verifies
@@ -25,6 +26,7 @@ from reference_nodes.local.terminal_output import clipped
 
 ALL = (0, 0)
 """The layer range that means all layers. A machine that can hold the whole model need not know how many there are."""
+
 id_text = lru_cache(maxsize=1024)(node_id_text)
 id_bytes = lru_cache(maxsize=1024)(parse_node_id)
 
@@ -121,41 +123,66 @@ def offered_context(hello: m.Hello, model: str | None) -> int:
     return max((x.max_context for x in hello.models if x.role == Role.VERIFIER and x.name == model), default=0)
 
 
+def has_on_disk(node: m.NodeReport, name: str) -> bool:
+    return any(each.name == name and each.state == ModelState.STORED for each in node.models)
+
+
+def member_machine(node_id: str, peer: Peer, record: m.ModelReport) -> Machine:
+    """Return a member's placement state for the model of one of its records."""
+    assert peer.report is not None and peer.report.node is not None
+    node, span = peer.report.node, record.holds or ()
+    held = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
+    if held not in (None, ALL) and record.pooled:
+        held = PooledSpan(span)
+    # Its operator's choices concern its own model. With pinned roles, a verifier may also load others whole.
+    is_own = node.desired is not None and node.desired.name == record.name
+    is_fixed = bool(node.pinned) and (is_own or Role.VERIFIER not in peer.hello.roles)
+    pool, capacity = None if peer.limited else record.pool, None
+    if room := record.room:
+        parts = (0, 0, None) if node.pinned and not is_own else (room.head, room.stage, pool)
+        capacity = ModelCapacity(bool(room.whole), *parts, share=(room.share_ppm or 0) / 1e6)
+    is_member = isinstance(held, PooledSpan)
+    return Machine(
+        node_id,
+        held,
+        bool(record.ready),
+        capacity,
+        keeps=bool(node.keeps) and is_own,
+        fixed=is_fixed,
+        drafts=bool(node.drafts),
+        stored=bool(record.stored),
+        seconds=None if record.forward_us is None else record.forward_us / 1e6,
+        links=links_from_wire(node.links) if pool or record.pooled else {},
+        failures=tuple(map(_failure_from_wire, record.pool_failures)),
+        prepared=PooledSpan(record.prepared) if len(record.prepared) == 2 else None,
+        is_complete=is_member and is_complete_pool(peer.report.head, record.name),
+        is_leaving=is_member and bool(peer.report.leaving),
+    )
+
+
 def _machine(peer: Peer, desired: DesiredModel, has_pool: bool) -> tuple[Machine, int]:
-    """Return a peer's placement state for the desired model, and the layer count that its report implies."""
-    name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
-    peer_model = node and desired_of(node)
+    """Return a peer's placement state for a model, and the layer count that its report implies."""
+    name, node = id_text(peer.hello.node_id), peer.report.node if peer.report else None
+    peer_model = desired_of(node) if node else None
+    is_own = peer_model is not None and peer_model.model == desired.model
+    record = record_of(node, desired.model) if node and (is_own or not desired.stamp) else None
     # A peer that is not on this version of the model is marked as fixed, so that it is assigned no other layers.
     if node and peer_model and peer_model.stamp < desired.stamp <= (node.abandoned or 0):
         return Machine(name, room=ModelCapacity(), fixed=True, seconds=0.0), 1  # It has given up on this change.
-    if not node or not peer_model or peer_model.model != desired.model:
-        # A member that is about to adopt the model will report its capacity soon. The others wait for that.
-        unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
+    if node is None or record is None:
+        # A member that is about to learn of the model will report its capacity soon. The others wait for that.
+        will_report = bool(node and (node.follows if desired.stamp else node.placements and node.follows))
+        unknown = not peer.limited and (peer.report is None or will_report)
         held_layers, layers = _offered(peer, desired.model, has_pool)
-        return Machine(name, held_layers, room=None if unknown else ModelCapacity(), fixed=True, seconds=0.0), layers
-    if peer_model.stamp != desired.stamp and peer_model.weights != desired.weights and desired.stamp:
+        stored = bool(node and not desired.stamp and has_on_disk(node, desired.model))
+        room = None if unknown else ModelCapacity()
+        return Machine(name, held_layers, room=room, fixed=True, stored=stored, seconds=0.0), layers
+    if peer_model and desired.stamp and peer_model.stamp != desired.stamp and peer_model.weights != desired.weights:
         return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
-    span = node.holds or ()
-    held_layers = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
-    if held_layers not in (None, ALL) and node.pooled:
-        held_layers = PooledSpan(span)
-    pool = None if peer.limited else node.pool
-    capacity = ModelCapacity(bool(node.room.whole), node.room.head, node.room.stage, pool) if node.room else None
-    # (always holds the model, has pinned roles, has a useful draft model, has the model on disk)
-    flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
-    seconds = None if node.forward_us is None else node.forward_us / 1e6
-    machine = Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds)
-    if (pool or node.pooled or node.pool_failures) and peer.report:
-        is_member, head = isinstance(held_layers, PooledSpan), peer.report.head
-        machine = replace(
-            machine,
-            links=links_from_wire(node.links),
-            failures=tuple(map(_failure_from_wire, node.pool_failures)),
-            prepared=PooledSpan(node.prepared) if len(node.prepared) == 2 else None,
-            is_complete=is_member and is_complete_pool(head, desired.model),
-            is_leaving=is_member and bool(peer.report.leaving),
-        )
-    return machine, max(node.layers, *(held_layers or ALL))
+    if not desired.stamp and desired.weights and record.weights and record.weights.hex() != desired.weights:
+        return Machine(name, room=ModelCapacity(), fixed=True, seconds=0.0), 1  # It has other files of that name.
+    machine = member_machine(name, peer, record)
+    return machine, max(record.layers, *(machine.holds or ALL))
 
 
 def is_complete_pool(head: m.HeadReport | None, model: str | None) -> bool:

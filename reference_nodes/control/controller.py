@@ -33,14 +33,24 @@ from reference_nodes.control import events as e
 from reference_nodes.control import status
 from reference_nodes.control.assignment import RoleAssignment
 from reference_nodes.control.loaded_models import role_of
-from reference_nodes.control.local_models import MODEL_ERRORS, identify, is_obtainable, on_disk
+from reference_nodes.control.local_models import (
+    MODEL_ERRORS,
+    embedding_models,
+    identify,
+    is_obtainable,
+    on_disk,
+    weights_ids,
+)
 from reference_nodes.control.model_request import REQUEST_FILE, read_request, write_refusal
+from reference_nodes.control.model_status import stranded_models
 from reference_nodes.control.options import change_options
 from reference_nodes.control.pool_status import gain_text
 from reference_nodes.control.reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.control.runner import Runner, in_thread
 from reference_nodes.control.saved_state import SavedState, load_state, save_state
 from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.settings_file import FILE as SETTINGS_FILE
+from reference_nodes.control.settings_file import read_table, synchronize
 from reference_nodes.control.sharing import TARGET, may_share
 from reference_nodes.control.startup import CLUSTER_ERRORS, LOAD_ERRORS
 from reference_nodes.control.state_writer import StateWriter
@@ -95,6 +105,7 @@ class Controller:
         self._settings, self._notify = settings, notify
         self._writer = StateWriter(settings, self._write_state, self._write_option)
         self._save_problem: Problem | None = None
+        self._settings_problem: Problem | None = None
         self._running = False
         self._reconciler = Reconciler(node_id_text(identity.node_id), settings, load_state(identity.directory))
         self.state = self._reconciler.state
@@ -128,6 +139,8 @@ class Controller:
     async def attach(self, node: Node) -> None:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
         self._node, self.runner = node, Runner(node, self._settings.compute, self._notify)
+        await self._synchronize_settings()  # No request may be served without them.
+        self.state.named_settings = node.reports.named_settings
         locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
         self._initial = await trio.to_thread.run_sync(
             lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
@@ -142,7 +155,13 @@ class Controller:
             async with trio.open_nursery() as self._nursery:
                 self._dispatch(replace(self._observe(), initial=self._initial))
                 node.upkeep = self
-                for task in (self._scan_disk, self._take_requests, self._retry_saves, self._report):
+                for task in (
+                    self._scan_disk,
+                    self._take_requests,
+                    self._retry_saves,
+                    self._watch_settings,
+                    self._report,
+                ):
                     self._nursery.start_soon(task)
                 while True:
                     with trio.move_on_at(min(self._reconciler.deadline, next_poll(OBSERVE_INTERVAL_S))):
@@ -159,6 +178,10 @@ class Controller:
                 more["hardware"] = asdict(self.hardware)
             self._document = status.document(self.state, self._name) | more, trio.current_time() + DOCUMENT_TTL_S
         return self._document[0]
+
+    def stranded_models(self) -> dict[str, int | None]:
+        """See :func:`~.model_status.stranded_models`."""
+        return stranded_models(self.state)
 
     async def wish(self, model: str) -> None:
         """Make ``model`` the cluster's desired model, without waiting for it to load. Raises ModelError."""
@@ -202,6 +225,10 @@ class Controller:
             self._observe(),
             keep_alive=node.reports.keep_alive(),
             leaving=node.requests.draining,
+            queued=frozenset(
+                name for name, each in self.runner.models.verifiers.items() if each.queue.admission.waiting
+            ),
+            downloaded=dict(self.runner.downloaded),
             pool_fault=pool.fault if pool else None,
             awaited_stage=pool.awaited_stage if pool else None,
             connections={id_text(link.peer_id): link.number for link in node.links_to(Role.VOTER)},
@@ -213,7 +240,8 @@ class Controller:
         self._document = None
         for action in self._reconciler.handle(event, trio.current_time()):
             self._perform(action)
-        for code, problem in (status.problems(self.state) | {"state-not-saved": self._save_problem}).items():
+        own = {"state-not-saved": self._save_problem, "model-settings-invalid": self._settings_problem}
+        for code, problem in (status.problems(self.state) | own).items():
             if problem is None:
                 self._node.problems.pop(code, None)
             else:
@@ -281,6 +309,35 @@ class Controller:
                 self._dispatch(e.Tick())
             failures = 0 if self._save_problem is None else failures + 1
 
+    async def _synchronize_settings(self) -> None:
+        reports = self._node.reports
+        try:
+            reports.merge_settings(await trio.to_thread.run_sync(synchronize, self._directory, reports.settings))
+            self._settings_problem = None
+        except (OSError, UsageError) as error:
+            text = f"{str(error).rstrip('.')}. The last valid settings stay in effect."
+            if self._settings_problem != Problem(text):
+                self._notify(f"warning: {text}")
+            self._settings_problem = Problem(text)
+            with suppress(OSError):
+                reports.merge_settings(read_table(self._directory))
+
+    async def _watch_settings(self) -> None:
+        """Apply the user's changes to the settings of model names, and store those of the peers."""
+        reports, seen = self._node.reports, None
+        while True:
+            try:
+                file = (self._directory / SETTINGS_FILE).stat()
+                version = file.st_mtime_ns, file.st_size, file.st_ino
+            except OSError:
+                version = None
+            if seen != (version, reports.settings):
+                seen = version, reports.settings
+                await self._synchronize_settings()
+                self._dispatch(e.SettingsChanged(reports.named_settings))
+            with trio.move_on_at(next_poll(OBSERVE_INTERVAL_S)):
+                await reports.wait_for_report()
+
     async def _scan_disk(self) -> None:
         def is_shared(location: str) -> bool:
             with suppress(*MODEL_ERRORS):
@@ -290,13 +347,16 @@ class Controller:
         def scan(named: dict[str, str], known: dict[str, str]) -> e.DiskScanned:
             found = on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
             own = (name for name in found if parse_name(name.removesuffix(Q4)) is None)
-            return e.DiskScanned(found, frozenset(name for name in own if not is_shared(found[name])))
+            private = frozenset(name for name in own if not is_shared(found[name]))
+            embedding = embedding_models() if self._node.weights.embed else ()
+            return e.DiskScanned(found, private, weights_ids(found), embedding)
 
+        last = None
         while True:
             with suppress(ModelError):  # A model is being removed, or this machine has no packages for models.
                 scanned = await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
-                if scanned != e.DiskScanned(self.state.disk, self.state.private):
-                    self._dispatch(scanned)
+                if scanned != last:
+                    self._dispatch(last := scanned)
             await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
             with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
                 while self._node.has_active_sessions():
@@ -328,7 +388,9 @@ class Controller:
         while True:
             await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
             before, seen = seen, status.describe_fault_tolerance(self.state, self._name)
-            if reported != seen == before and (reported[0] or len(self.state.machines()[0]) >= status.VOTERS):
+            if reported != seen == before and (
+                reported[0] or len(self.state.machines(self.state.default)[0]) >= status.VOTERS
+            ):
                 self._notify(reported := seen)
             pool = status.pool_status(self.state, self._name)
             # The estimated gain drifts with each measurement, which is not worth another line.

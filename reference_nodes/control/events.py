@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from dsdproto.registry import Role
 from dsdproto.roles._pool_stages import PoolFault
 from dsdproto.wire.messages import HeadReport, Hello, KeepAlive, ModelOffer, NodeReport
+from reference_nodes.cluster.model_settings import ModelSettings
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.cluster.placement import Span
 from reference_nodes.cluster.view import ALL
@@ -59,6 +60,8 @@ class Model:
     size: int = 0
     """bytes of the whole model"""
     vocabulary: bytes = b""
+    context: int | None = None
+    """the context length from `dsdp set` with which it was loaded"""
 
 
 # ---------------------------------------------------------------- requests: each is answered by one Done
@@ -146,13 +149,16 @@ class Fetch:
 
     location: str
     span: Span
+    name: str = ""
+    """the target under whose name the progress is reported"""
 
 
 @dataclass(frozen=True, eq=False)
 class EstimateSize:
     """Result, in bytes: the model's size, the capacity for all models, and the free memory next to a split model."""
 
-    location: str
+    location: str | None
+    """None asks only about the machine"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -162,6 +168,7 @@ class Load:
     name: str
     location: str
     span: Span
+    context: int | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -174,7 +181,7 @@ class ChooseDrafter:
     """None: choose one"""
     download: bool
     holds: Span | None
-    """the layers of the desired model that are assigned to this machine"""
+    """the layers of the target that are assigned to this machine"""
     remote: bool
     """whether the target runs on another machine"""
 
@@ -298,6 +305,10 @@ class Observed:
     """the stage that its trial pass is waiting for"""
     connections: Mapping[str, int] = field(default_factory=dict)
     """by peer ID: a number that changes when its link is replaced"""
+    queued: frozenset[str] = frozenset()
+    """targets for which sessions wait in a queue"""
+    downloaded: Mapping[str, int] = field(default_factory=dict)
+    """thousandths of each download in progress, by target"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,6 +317,16 @@ class DiskScanned:
     """locations by name"""
     private: frozenset[str] = frozenset()
     """the names of those that peers may not download"""
+    weights_ids: Mapping[str, bytes] = field(default_factory=dict)
+    """equal for names that mean the same weights"""
+    embedding_models: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsChanged:
+    """The settings of `dsdp set`, by name."""
+
+    settings: Mapping[str, ModelSettings]
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +350,7 @@ class Tick:
     """``Reconciler.deadline`` has passed."""
 
 
-Event = Start | OpenFailed | Observed | DiskScanned | ModelRequested | Done | Tick
+Event = Start | OpenFailed | Observed | DiskScanned | SettingsChanged | ModelRequested | Done | Tick
 
 T = TypeVar("T")
 Steps = Generator[Request | None, Any, T]

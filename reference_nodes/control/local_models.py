@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -14,6 +15,7 @@ from dsdpmodels._engine_selection import LLAMA_CPP, checked_engine, choose
 from dsdpmodels._memory_check import estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
+from dsdpmodels.embedding import stored_models
 from dsdpmodels.files import _peers
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
@@ -25,6 +27,7 @@ from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files._store import TEXT_OF, absolute_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, quiet
 from dsdpmodels.files.models_store import locate_text as locate_tokenizer
+from dsdpmodels.files.ollama_models import PREFIX, PROJECTOR, WEIGHTS, ollama_layers
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdpmodels.memory import capacity
 from dsdproto._weights import DIGESTED_TEXT
@@ -130,6 +133,28 @@ def on_disk() -> dict[str, str]:
     return {name: min(models) for name, models in found.items() if len(targets[name]) == 1}
 
 
+def embedding_models() -> tuple[str, ...]:
+    """Return the served names of the embedding models that this machine can run."""
+    found = []
+    for model in stored_models():
+        with suppress(*MODEL_ERRORS):
+            model.check_engine()
+            found.append(short(model.name))
+    return tuple(found)
+
+
+def weights_ids(locations: Mapping[str, str]) -> dict[str, bytes]:
+    """Return an ID for each of Ollama's models among these, which is equal if only their Modelfiles differ."""
+    ids = {}
+    for name, location in locations.items():
+        with suppress(*MODEL_ERRORS):
+            if location.startswith(PREFIX):
+                layers = ollama_layers(location.removeprefix(PREFIX).removesuffix(Q4))
+                blobs = sorted(path.name for kind, path in layers if kind in (WEIGHTS, PROJECTOR))
+                ids[name] = sha256(" ".join([*blobs, Q4 * name.endswith(Q4)]).encode()).digest()[:16]
+    return ids
+
+
 @lru_cache(maxsize=1024)
 def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
     """Return (served name, argument for `locate`) for a model, and for its 4-bit form if loading can create one.
@@ -159,14 +184,15 @@ def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
     if is_here(model):
         checked_engine(locate(model), compute)
     needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
-    if not needed or needed <= capacity():
-        return ModelCapacity(whole=True), 1
+    share = needed / max(capacity(), 1)
+    if share <= 1:
+        return ModelCapacity(whole=True, share=share), 1
     try:
         files = _headers(model)
         if files.path is not None and choose(files, compute, in_part=True).engine == LLAMA_CPP:
             return ModelCapacity(), 1  # It runs layers only in a pool.
         layers = layers_of(files)
-        return ModelCapacity(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
+        return ModelCapacity(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1, share=share), layers
     except MODEL_ERRORS:
         return ModelCapacity(), 1
 

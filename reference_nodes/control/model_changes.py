@@ -26,7 +26,8 @@ def request(state: NodeState, event: ModelRequested) -> None:
         state.save(replace(state.saved, sources={**state.saved.sources, source.name: source.location}))
     if source.weights:  # The next scan may be late, and the other machines need a source for these files now.
         state.disk = {**state.disk, source.name: source.location}
-    if state.assigned_span != state.loaded_span() or state.capacity == ModelCapacity():  # The location may be new.
+    own = state.default
+    if own.assigned_span != state.loaded_span(own) or own.capacity == ModelCapacity():  # The location may be new.
         state.reset()
 
 
@@ -51,7 +52,11 @@ def _merge_peers(state: NodeState) -> None:
     own = merged = state.saved.register
     for theirs in map(register_of, state.peer_members().values()):
         # A machine that gave up while it was cut off must not cancel a download that is under way.
-        if own.pending and theirs.abandoned >= own.pending.stamp and any(x.holds for x in state.machines()[0]):
+        if (
+            own.pending
+            and theirs.abandoned >= own.pending.stamp
+            and any(x.holds for x in state.machines(state.default)[0])
+        ):
             theirs = replace(theirs, abandoned=0)
         merged = merged.merge(theirs)
     if merged.desired.stamp:
@@ -61,7 +66,7 @@ def _merge_peers(state: NodeState) -> None:
         (offers := state.offers(trusted=True))
         and state.model not in offers
         and state.follows_cluster
-        and not state.assigned_span
+        and not state.default.assigned_span
     ):
         _update(state, replace(own, committed=DesiredModel(0, min(offers))))
 
@@ -79,15 +84,18 @@ def _update(state: NodeState, new: ModelRegister) -> None:
     if new.desired.model != old.desired.model:
         state.previous_model = old.desired.model
     if not new.desired.same_model(old.desired):
-        state.reset()
+        state.reset(keep_speed=not old.desired.stamp)
+        if not old.desired.stamp and old.desired.model in state.draft_choices:  # Its guess only lacked the name.
+            state.drafted = new.desired.model
+            state.draft_choices[state.drafted] = state.draft_choices.pop(old.desired.model)
         if old.desired.stamp:
             state.notify(f"the cluster's model is now {new.desired.model}")
             is_permanent = state.saved.keeps and (state.settings.first or state.saved.pinned)
             state.saved = replace(state.saved, keeps=is_permanent, found=None)  # Drop the old drafter results.
-            state.needs_drafter = True
-            state.speed.seconds = None
+            state.draft_choices.pop(new.desired.model, None)
         elif state.saved.pinned and state.saved.part and state.saved.part.model is None:
             state.notify(f"the cluster's model is {new.desired.model}")  # The start screen could not name it.
+    state.default.version = new.desired
     last_options = state.saved.asked or {}
     if last_options.get("model") and old.committed.stamp and new.committed != old.committed:
         state.saved = replace(state.saved, asked={**last_options, "model": state.location(new.committed.model)})
@@ -102,7 +110,7 @@ def _roll_back(state: NodeState, failed: str, kept: str) -> None:
     text = f"The switch to {failed} failed, so the cluster keeps {kept}: {reason}"
     state.failed_change = {"id": str(state.saved.register.desired.stamp), "kept": kept, "text": text}
     sources = dict(state.saved.sources)
-    if failed == kept or failed in state.failures or state.load_blocker:
+    if failed == kept or failed in state.failures or state.default.load_blocker:
         sources.pop(failed, None)
     if (rollback := state.saved.rollback) and rollback.source:
         sources[rollback.desired.model] = rollback.source

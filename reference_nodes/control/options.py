@@ -49,7 +49,7 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
     import tomlkit
 
     path = directory / FILE
-    with _locked(directory):
+    with locked(directory):
         try:
             before = read_options(directory)
             text = read_text(path) if path.exists() else HEADER
@@ -67,8 +67,8 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
 
 
 @contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Lock the file: a running node and a command that changes its model may write at the same time.
+def locked(directory: Path) -> Iterator[None]:
+    """Lock the files of settings: a running node and a command that changes them may write at the same time.
 
     After a timeout, the block runs without the lock.
     """

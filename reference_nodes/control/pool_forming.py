@@ -18,6 +18,7 @@ from reference_nodes.cluster.placement.machines import LayerFailure, PooledSpan,
 from reference_nodes.cluster.placement.pool_costs import Layout, has_memory, pool_fit
 from reference_nodes.cluster.view import brief_id, id_text
 from reference_nodes.control.events import CheckLayers, Fetch, Steps
+from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.state import NodeState
 
 TRIAL_TIMEOUT_S = 120.0
@@ -26,70 +27,72 @@ MAX_UNSUPPORTED_RANGES = 8
 """Ranges that a machine rules out one by one. After that it backs off, as from any other failure."""
 
 
-def prepare(state: NodeState, span: Span) -> Steps[bool]:
+def prepare(state: NodeState, placement: ModelPlacement, span: Span) -> Steps[bool]:
     """Download a pool's layers, and check that they can be loaded. Return False if they cannot."""
-    name = state.model or ""
+    name = placement.name
     try:
-        yield Fetch(state.location(name), span)
+        yield Fetch(state.location(name), span, name)
         fit, unsupported = yield CheckLayers(state.location(name), span)
     except ModelError as error:
-        fail(state, state.me, span, str(error))
+        fail(state, placement, state.me, span, str(error))
         return False
-    own = state.capacity and state.capacity.pool
+    own = placement.capacity and placement.capacity.pool
     if unsupported:
-        num_tried = sum(each.is_unsupported for each in state.pool_failures.active)
-        fail(state, state.me, span, unsupported, is_unsupported=num_tried < MAX_UNSUPPORTED_RANGES)
-    elif fit and own and state.capacity and not has_memory(fit, span, fit.layers):
+        num_tried = sum(each.is_unsupported for each in placement.pool_failures.active)
+        fail(state, placement, state.me, span, unsupported, is_unsupported=num_tried < MAX_UNSUPPORTED_RANGES)
+    elif fit and own and placement.capacity and not has_memory(fit, span, fit.layers):
         # Other programs have taken memory since the last probe. A smaller share may still fit.
         state.notify(f"note: this machine no longer has the memory for {format_layers(*span)} of {name}")
         smaller = replace(fit, cuts=own.cuts, min_layers=own.min_layers, forced=own.forced)
-        state.capacity = replace(state.capacity, pool=smaller)
-        _withdraw(state, span)
+        placement.capacity = replace(placement.capacity, pool=smaller)
+        _withdraw(state, placement, span)
     else:
-        state.prepared_span = span
+        placement.prepared_span = span
         return True
     return False
 
 
-def fail(state: NodeState, node: str, span: Span, reason: str, *, is_unsupported: bool = False) -> None:
+def fail(
+    state: NodeState, placement: ModelPlacement, node: str, span: Span, reason: str, *, is_unsupported: bool = False
+) -> None:
     """Report that a machine cannot run these layers of a pool."""
-    state.pool_failures.add(LayerFailure(node, span, reason, is_unsupported), state.now)
+    placement.pool_failures.add(LayerFailure(node, span, reason, is_unsupported), state.now)
     machine = "this machine" if node == state.me else brief_id(node)
-    state.notify(f"note: {machine} cannot run {format_layers(*span)} of {state.model} in a pool: {reason}")
+    state.notify(f"note: {machine} cannot run {format_layers(*span)} of {placement.name} in a pool: {reason}")
     if node == state.me:
-        _withdraw(state, span)
+        _withdraw(state, placement, span)
 
 
-def _withdraw(state: NodeState, span: Span) -> None:
+def _withdraw(state: NodeState, placement: ModelPlacement, span: Span) -> None:
     """Give up loading these layers. If they are loaded already, placement replaces them."""
-    state.prepared_span = None
-    if state.assigned_span == span:
-        state.assigned_span = state.loaded_span()
+    placement.prepared_span = None
+    if placement.assigned_span == span:
+        placement.assigned_span = state.loaded_span(placement)
 
 
-def supervise(state: NodeState) -> None:
+def supervise(state: NodeState, placement: ModelPlacement) -> None:
     """Record the failures of a pool that is forming or running, and end backoffs. Call it in each reconciliation."""
-    machines, layers = state.machines()
-    if state.pool_failures.active:
-        state.pool_failures.expire(state.reached, has_fallback=_has_fallback(machines, layers))
+    machines, layers = state.machines(placement)
+    if placement.pool_failures.active:
+        placement.pool_failures.expire(state.reached, has_fallback=_has_fallback(machines, layers))
     by_id = {each.id: each for each in machines}
     spans = {x.id: x.holds for x in sorted(machines, key=_preference) if isinstance(x.holds, PooledSpan)}
     chain = {name: spans[name] for name in pool_chain(spans, layers)}
-    _note_lost_members(state, by_id, layers)
+    _note_lost_members(state, placement, by_id, layers)
     is_loaded = bool(chain) and all(by_id[name].ready for name in chain)
     verifier = next(reversed(chain), None)
     has_answered = is_loaded and by_id[verifier or ""].is_complete
     if has_answered or state.me not in spans:
-        state.formed_pool = chain if has_answered else {}
-    state.forming_pool = chain if state.me in chain and chain != state.formed_pool else {}
+        placement.formed_pool = chain if has_answered else {}
+    placement.forming_pool = chain if state.me in chain and chain != placement.formed_pool else {}
 
     is_verifier = is_loaded and verifier == state.me
     if is_verifier and has_answered:
-        state.pool_failures.clear(lambda failure: chain.get(failure.node) == failure.layers)
+        placement.pool_failures.clear(lambda failure: chain.get(failure.node) == failure.layers)
     # Two verifiers may briefly want the same stages, and the one that has them is no fault.
     is_stalled = is_verifier and not any(each.is_complete for each in machines) and not _is_broken(chain, by_id)
-    _check_trial(state, chain if is_stalled else {}, by_id)
-    _check_context(state, by_id, layers)
+    _check_trial(state, placement, chain if is_stalled else {}, by_id)
+    _check_context(state, placement, by_id, layers)
 
 
 def _preference(machine: Machine) -> tuple[bool, bool, bool]:
@@ -104,21 +107,21 @@ def _has_fallback(machines: Sequence[Machine], layers: int) -> bool:
     return copies([share.layers for share in plan(machines, layers).values()], layers) > 0
 
 
-def _note_lost_members(state: NodeState, machines: dict[str, Machine], layers: int) -> None:
+def _note_lost_members(state: NodeState, placement: ModelPlacement, machines: dict[str, Machine], layers: int) -> None:
     """Blame a member that stops before the pool has answered. It may abort again after each restart."""
-    for name, span in state.forming_pool.items():
+    for name, span in placement.forming_pool.items():
         if name not in machines and _has_fallback([*machines.values()], layers):
-            fail(state, name, span, "it stopped before the pool had answered")
+            fail(state, placement, name, span, "it stopped before the pool had answered")
 
 
-def _check_trial(state: NodeState, chain: Layout, machines: dict[str, Machine]) -> None:
+def _check_trial(state: NodeState, placement: ModelPlacement, chain: Layout, machines: dict[str, Machine]) -> None:
     """Blame a machine if this verifier's pool does not answer. ``chain`` is empty unless it should answer now."""
     seen = state.snapshot
     offered = set(zip(seen.head.others[::2], seen.head.others[1::2])) if seen.head else set()
     unusable = [name for name, span in chain.items() if name != state.me and tuple(span) not in offered]
     # A verifier that has answered before is restarted instead, and may then accept a stage with less memory.
-    is_mismatch = state.lasted("mismatch", unusable and not machines[state.me].context, AGREE)
-    is_overdue = state.lasted("trial", chain, TRIAL_TIMEOUT_S)
+    is_mismatch = state.lasted(f"mismatch {placement.name}", unusable and not machines[state.me].context, AGREE)
+    is_overdue = state.lasted(f"trial {placement.name}", chain, TRIAL_TIMEOUT_S)
     if chain and seen.pool_fault:
         node, reason = seen.pool_fault.node, seen.pool_fault.reason
         name = state.me if node is None else id_text(node)
@@ -132,13 +135,13 @@ def _check_trial(state: NodeState, chain: Layout, machines: dict[str, Machine]) 
     culprit = machines.get(name)
     # Placement cannot replace the layers that an operator has assigned.
     if culprit and isinstance(culprit.holds, PooledSpan) and not culprit.fixed and not culprit.is_broken:
-        fail(state, name, culprit.holds, reason)
+        fail(state, placement, name, culprit.holds, reason)
 
 
-def _check_context(state: NodeState, machines: dict[str, Machine], layers: int) -> None:
+def _check_context(state: NodeState, placement: ModelPlacement, machines: dict[str, Machine], layers: int) -> None:
     """Before this machine gives up the whole model, blame a stage that would shorten the context."""
     me = machines[state.me]
-    if me.holds != (0, layers) or not isinstance(state.placement.wanted, PooledSpan):
+    if me.holds != (0, layers) or not isinstance(placement.controller.wanted, PooledSpan):
         return
     if any(fit.forced for each in machines.values() if (fit := pool_fit(each, layers))):
         return
@@ -146,8 +149,8 @@ def _check_context(state: NodeState, machines: dict[str, Machine], layers: int) 
         stage = machines.get(id_text(peer.hello.node_id))
         if stage is None or not isinstance(stage.holds, PooledSpan) or stage.is_broken or not stage.ready:
             continue
-        for offer in (x for x in peer.hello.models if x.role == Role.STAGE and x.name == state.model):
+        for offer in (x for x in peer.hello.models if x.role == Role.STAGE and x.name == placement.name):
             limit = min(offer.max_context, usable_slots(offer.slots) if offer.slots else offer.max_context)
             if limit < me.context:
                 reason = f"it would shorten the context from {me.context:,} to {limit:,} tokens"
-                fail(state, stage.id, stage.holds, f"{reason}. `--pool always` accepts that")
+                fail(state, placement, stage.id, stage.holds, f"{reason}. `--pool always` accepts that")

@@ -1,13 +1,12 @@
 """The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too.
 
-Machines agree on one desired model. On each, a placement controller decides which of its layers the machine should
-hold, given its memory capacity. A large model may be split into a pipeline of machines. Longer operations run as
-jobs: generators that yield I/O requests, and are resumed with their results.
+Machines derive from each other's reports which models are wanted, and which layers of them each should hold. Longer
+operations run as jobs: generators that yield I/O requests, and are resumed with their results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
@@ -19,18 +18,17 @@ from reference_nodes.cluster.placement import GRACE, SETTLE, ModelCapacity, Reas
 from reference_nodes.cluster.placement.machines import PooledSpan, verifies
 from reference_nodes.cluster.placement.pool_costs import pool_candidates
 from reference_nodes.cluster.view import ALL, after_leaving, offered_context
-from reference_nodes.control import drafting, model_changes, pool_forming, startup, status, targets
+from reference_nodes.control import drafting, measuring, model_changes, planning, pool_forming, startup, status, targets
 from reference_nodes.control import events as e
 from reference_nodes.control.assignment import RoleAssignment
 from reference_nodes.control.events import Steps
+from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.saved_state import SavedState
 from reference_nodes.control.settings import UpSettings
-from reference_nodes.control.state import NodeState
+from reference_nodes.control.state import DraftChoice, NodeState
 
 ROLE_LINGER_S = 3.0
 """Seconds that a node keeps a role without a model. It may be about to load one."""
-MEMORY_RECHECK_S = 10.0
-"""Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
 """Seconds between checks for a faster draft model."""
 
@@ -49,8 +47,8 @@ class Reconciler:
     :param me: the node's ID as text.
 
     After every event, the actual state is compared with the desired state. A difference starts a job in a slot:
-    ``models`` changes what is loaded, ``fetch``, ``prepare`` and ``drafter`` download, ``probe`` checks free memory,
-    and ``link`` measures the network.
+    ``models`` changes what is loaded, ``drafter`` downloads, and ``link`` measures the network. Each model also has
+    the slots ``probe``, ``fetch`` and ``prepare``.
     """
 
     def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
@@ -59,15 +57,8 @@ class Reconciler:
         self.observed: e.Observed | None = None
         self._requested: e.ModelRequested | None = None
         self._published: e.Publish | None = None
-        self._fetched: object = None
-        """the value of :meth:`_goal` for which the layers have been downloaded"""
-        self._tried_sources: set[str] | None = None
-        """after a failed download: the peers that have had the model ever since it began"""
-        self._probed_holders: object = None
-        self._probed_for_pool = False
-        """whether a peer wanted a pool when this machine last probed its memory"""
         self._reason: Reason | None = None
-        self._probed = self._draft_failed = -inf
+        self._draft_failed = -inf
 
     @property
     def deadline(self) -> float:
@@ -77,10 +68,10 @@ class Reconciler:
     @property
     def settled(self) -> bool:
         """Whether no work remains other than recurring measurements."""
-        is_backing_off = self.state.failures or any(not x.is_unsupported for x in self.state.pool_failures.active)
-        return not (
-            self._jobs or self.state.since.keys() - {"compare"} or is_backing_off or self.state.placement.due < inf
-        )
+        state, placements = self.state, self.state.placements.values()
+        is_backing_off = state.failures or any(not x.is_unsupported for y in placements for x in y.pool_failures.active)
+        is_due = any(each.controller.due < inf for each in placements)
+        return not (self._jobs or state.since.keys() - {"compare"} or is_backing_off or is_due)
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
         """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
@@ -94,12 +85,15 @@ class Reconciler:
             case e.Observed():
                 self._observe(event)
             case e.DiskScanned(models, private):
-                # If the model's location on disk has changed, probe again what this machine could hold.
-                moved = models.get(state.model or "") != state.disk.get(state.model or "")
-                if moved and (state.capacity == ModelCapacity() or (state.capacity and state.assigned_span is None)):
-                    self._probed, state.capacity = -inf, None
+                for name, each in state.placements.items():  # A model that has moved on disk is probed again.
+                    is_unused = each.capacity == ModelCapacity() or each.assigned_span is None
+                    if is_unused and models.get(name) != state.disk.get(name):
+                        each.probed_at, each.capacity = -inf, None
                 state.disk = models
-                state.private = private
+                state.private, state.weights_ids = private, event.weights_ids
+                state.embedding_models = event.embedding_models
+            case e.SettingsChanged(settings):
+                state.named_settings = settings
             case e.ModelRequested():
                 model_changes.request(state, event)
             case e.Done(request, result, error):
@@ -117,10 +111,12 @@ class Reconciler:
         used = [*(before.active if before else ()), *seen.active, *(model.source.name for model in seen.initial)]
         state.last_used |= dict.fromkeys(used, state.now)
         state.snapshot = replace(seen, peers=tuple(map(after_leaving, seen.peers)))
+        leaving = [peer.report for peer in seen.peers if peer.report and after_leaving(peer) is not peer]
+        state.leaving_members = tuple(each.node for each in leaving if each.node)
         if before is None:
             state.models = list(seen.initial)
             state.reset()
-            state.placement.lost = state.now  # It cannot know yet which machines are about to connect.
+            state.default.controller.lost = state.now  # It cannot know yet which machines are about to connect.
             if self._requested is not None:
                 model_changes.request(state, self._requested)
 
@@ -147,9 +143,13 @@ class Reconciler:
             elif job.request is None:
                 self._step(slot)
 
-    def _goal(self) -> object:
-        """Return a value that changes with the desired model or this machine's layers, to detect outdated jobs."""
-        return self.state.generation, self.state.assigned_span
+    def _while_assigned(self, placement: ModelPlacement) -> Callable[[], bool]:
+        """Return a condition for a job that is outdated once the model's weights or this machine's layers change."""
+        span = placement.assigned_span
+        return lambda: self._is_current(placement) and placement.assigned_span == span
+
+    def _is_current(self, placement: ModelPlacement) -> bool:
+        return self.state.placements.get(placement.name) is placement or placement is self.state.default
 
     # ------------------------------------------------------------ reconciliation
 
@@ -157,127 +157,113 @@ class Reconciler:
         """Run one reconciliation pass. Return whether this machine's report changed, which calls for another."""
         state = self.state
         # If machines retried a pending model in turns, there would be no moment at which all of them have failed.
-        pending = state.model if state.saved.register.revertible and state.failed_loads else None
+        pending = state.model if state.saved.register.revertible and state.default.failed_loads else None
         state.failures = {k: x for k, x in state.failures.items() if k == pending or not state.reached(x.retry_at)}
-        self._retry_download()
         model_changes.reconcile(state)
-        targets.update_keep_alive(state)
-        self._update_speed()
-        state.stored |= state.loaded_span() == ALL  # It may have downloaded the model since the last probe.
-        retries = state.startup_error and state.saved.pinned and state.model not in state.failures
-        if retries and state.location(state.model or "") == state.part.model:
-            state.assigned_span = (
-                state.assigned_span or state.part.span
-            )  # The plan assigns no layers to a pinned machine.
-        if state.settings.can_pool:
-            pool_forming.supervise(state)
-            self._measure_links()
-        machines, layers = state.machines()
-        if state.model is not None:
-            awaited = state.model in state.wanted()
-            runs_other = any(each != state.loaded_shard() for each in state.models_for(Role.VERIFIER, Role.STAGE))
-            is_idle = state.is_cluster_idle()
-            if change := state.placement.look(machines, layers, is_idle, state.now, awaited, runs_other):
-                span = change.share.layers if change.share else None
-                state.assigned_span, state.urgent, state.evicted = (
-                    ALL if span == (0, layers) else span,
-                    change.urgent,
-                    False,
-                )
-            state.reached(state.placement.due)
-            # The model may have become available during a long download, and then responses must not be interrupted.
-            heads = [state.snapshot.head, *(peer.report.head for peer in state.snapshot.peers if peer.report)]
-            whole = any(head and head.complete and head.model == state.model for head in heads)
-            state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
+        planning.track_models(state)
+        startup.restore_pinned_layers(state)
+        for placement in state.placements.values():
+            self._retry_download(placement)
+            planning.update_speed(state, placement)
+            placement.stored |= state.loaded_span(placement) == ALL  # It may have been downloaded since the probe.
+            if state.settings.can_pool:
+                pool_forming.supervise(state, placement)
+                self._measure_links(placement)
+        planning.assign_layers(state)
         self._resume_jobs()
-        generation, goal = state.generation, self._goal()
-        if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers))):
-            self._start("probe", probe, lambda: state.generation == generation)
-        if "fetch" not in self._jobs and state.assigned_span != state.loaded_span() and self._fetched != goal:
-            self._start("fetch", self._fetch(), lambda: self._goal() == goal)
-        self._prepare_pool()
+        for placement in list(state.placements.values()):
+            self._start_model_jobs(placement)
         if "drafter" not in self._jobs and (missing := drafting.missing_drafter(state)):
             steps = drafting.retry_download(state, missing)
             self._start("drafter", steps, lambda: drafting.missing_drafter(state) == missing)
         self._change_models()
-        order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
-        if (publish := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
+        order = () if state.saved.pinned else tuple(dict.fromkeys(self._preferred_verifiers()))
+        if (publish := e.Publish(state.report(), order)) == self._published:
             return False
         self._published = publish
         state.actions.append(publish)
         return True
 
-    def _prepare_pool(self) -> None:
-        """Download and check the layers that placement is about to assign, while the current ones keep running."""
-        state, span, generation = self.state, self.state.placement.to_prepare, self.state.generation
-        if state.prepared_span not in (span, state.assigned_span):
-            state.prepared_span = None
-        if span is not None and span != state.prepared_span and "prepare" not in self._jobs:
-            steps = pool_forming.prepare(state, span)
-            self._start("prepare", steps, lambda: (state.generation, state.placement.to_prepare) == (generation, span))
+    def _preferred_verifiers(self) -> Iterator[str]:
+        for placement in dict.fromkeys([self.state.default, *self.state.placements.values()]):
+            machines, _ = self.state.machines(placement)
+            yield from preferred(each for each in machines if not each.fixed)
+        yield from (each.id for each in self.state.machines(self.state.default)[0] if each.fixed)
 
-    def _fetch(self) -> Steps[None]:
-        goal = self._goal()
-        self._tried_sources = None
-        sources = set(self._holders())
-        self._fetched = goal if (yield from targets.fetch_assigned_layers(self.state)) else None
-        self._tried_sources = sources if self._fetched is None else None
+    def _start_model_jobs(self, placement: ModelPlacement) -> None:
+        """Start what one model needs before it can be loaded. The loaded models keep running meanwhile."""
+        state, name, span = self.state, placement.name, placement.assigned_span
+        if f"probe {name}" not in self._jobs and measuring.is_probe_due(state, placement):
+            self._start(f"probe {name}", measuring.probe_memory(state, placement), lambda: self._is_current(placement))
+        if f"fetch {name}" not in self._jobs and span not in (None, state.loaded_span(placement), placement.fetched):
+            self._start(f"fetch {name}", self._fetch(placement), self._while_assigned(placement))
+        ahead = placement.controller.to_prepare
+        if placement.prepared_span not in (ahead, span):
+            placement.prepared_span = None
+        if ahead is not None and ahead != placement.prepared_span and f"prepare {name}" not in self._jobs:
+            steps = pool_forming.prepare(state, placement, ahead)
+            self._start(
+                f"prepare {name}",
+                steps,
+                lambda: self._is_current(placement) and placement.controller.to_prepare == ahead,
+            )
 
-    def _retry_download(self) -> None:
+    def _fetch(self, placement: ModelPlacement) -> Steps[None]:
+        span, sources = placement.assigned_span, set(measuring.holders(self.state, placement))
+        placement.tried_sources = None
+        placement.fetched = span if (yield from targets.fetch_assigned_layers(self.state, placement)) else None
+        placement.tried_sources = sources if placement.fetched is None else None
+
+    def _retry_download(self, placement: ModelPlacement) -> None:
         """End the backoff after a failed download when a machine that has the model appears or returns."""
-        if self._tried_sources is None:
+        if placement.tried_sources is None:
             return
-        self._tried_sources &= self._holders().keys()
-        if self._holders().keys() - self._tried_sources:
-            self.state.failures.pop(self.state.model or "", None)
-            self.state.pool_failures.clear(lambda failure: failure.node == self.state.me)
-            self._tried_sources = None
+        holders = measuring.holders(self.state, placement).keys()
+        placement.tried_sources &= holders
+        if holders - placement.tried_sources:
+            self.state.failures.pop(placement.name, None)
+            placement.pool_failures.clear(lambda failure: failure.node == self.state.me)
+            placement.tried_sources = None
 
     def _change_models(self) -> None:
         """Start the most important job in the slot ``models``, if that is free."""
-        state, goal = self.state, self._goal()
-        pending, free = state.assigned_span != state.loaded_span(), "models" not in self._jobs
-        waiting = not free or (pending and not state.models_for(Role.VERIFIER))
+        state, free = self.state, "models" not in self._jobs
+        pending = [each for each in state.placements.values() if each.assigned_span != state.loaded_span(each)]
+        waiting = not free or (bool(pending) and not state.models_for(Role.VERIFIER))
         surplus = not waiting and state.roles_with() != set(state.snapshot.hello.roles)
         lingered = state.lasted("roles", surplus, ROLE_LINGER_S)
-        stuck = state.lasted("stuck", free and self._lacks_stages(), GRACE)
+        stuck = next(filter(self._lacks_stages, state.placements.values()), None) if free else None
+        is_stuck = state.lasted("stuck", stuck, GRACE)
         if not free:
             return
-        name = targets.due_on_demand(state)
-        if pending and self._needs_share() and self._fetched == goal and not (state.evicted and name):
-            self._start(
-                "models", targets.load_assigned_layers(state), lambda: self._goal() == goal and self._needs_share()
-            )
-        elif name:
-            self._start("models", targets.load_on_demand(state, name), lambda: self._is_awaited(name))
-        elif model := targets.unneeded(state, state.previous_model):
-            self._start("models", self._switch(targets.retire(state, model)))
-        elif stuck and (head := state.loaded_shard()):
+        default, is_assigned = state.default, self._while_assigned(state.default)
+
+        def unchanged() -> bool:
+            return state.default is default and is_assigned()
+
+        # Unloading goes first, and then the model that has waited longest.
+        due = [each for each in pending if each.assigned_span in (None, each.fetched)]
+        if placement := min(due, key=lambda x: (x.assigned_span is not None, x.used, x.name), default=None):
+            self._start("models", targets.load_assigned_layers(state, placement), self._while_assigned(placement))
+        elif model := targets.replaced(state):
+            self._start("models", self._switch(targets.unload(state, model)))
+        elif stuck and is_stuck and (head := state.loaded_shard(stuck)):
             # A head keeps the context length that its first stages allowed, but later ones may have less memory.
             del state.since["stuck"]
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
         elif (
             (offer := drafting.target_needing_drafter(state))
-            and (state.needs_drafter or state.is_cluster_idle())
+            and (drafting.needs_choice(state, offer.name) or state.is_cluster_idle())
             and state.reached(self._draft_failed + SETTLE)
         ):
-            self._start("models", self._draft(offer), lambda: self._goal() == goal)
+            self._start("models", self._draft(offer), unchanged)
         elif lingered and state.is_cluster_idle():
             self._start("models", self._switch(_once(e.Switch(roles=state.roles_with()))))
-        elif state.lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.snapshot.busy:
+        elif state.lasted("compare", drafting.may_compare(state), COMPARE_INTERVAL_S) and not state.snapshot.busy:
             del state.since["compare"]
-            self._start("models", drafting.upgrade_drafter(state), lambda: self._goal() == goal)
+            self._start("models", drafting.upgrade_drafter(state), unchanged)
         elif not pending and not surplus:
             self._record_assignment()
-
-    def _needs_share(self) -> bool:
-        """Evicted layers are reloaded when a request needs them, or when the other models have been unloaded."""
-        state = self.state
-        return not state.evicted or self._is_awaited(state.model) or not state.models_for(Role.VERIFIER)
-
-    def _is_awaited(self, name: str | None) -> bool:
-        """A load that has started is finished and kept, because a client that has timed out will try again."""
-        return name in self.state.wanted() or self.state.load_started
 
     def _switch(self, attempt: Steps[bool]) -> Steps[None]:
         if not (yield from attempt):
@@ -293,139 +279,57 @@ class Reconciler:
             self.state.draft_error = str(error)
             self._draft_failed = self.state.now
 
-    def _may_compare(self) -> bool:
-        state = self.state
-        drafters = [model.source.location for model in state.models_for(Role.DRAFTER)]
-        return bool(state.saved.found and not state.needs_drafter and drafters == [state.draft_model])
-
-    def _lacks_stages(self) -> bool:
+    def _lacks_stages(self, placement: ModelPlacement) -> bool:
         """Return whether this is a head that is incomplete although its stages are ready and serve no other head."""
         state, head = self.state, self.state.snapshot.head
-        if head is None or head.complete or head.model != state.model:
+        if head is None or head.complete or head.model != placement.name:
             return False
-        if head.last and (state.snapshot.pool_fault or not offered_context(state.snapshot.hello, state.model)):
+        if head.last and (state.snapshot.pool_fault or not offered_context(state.snapshot.hello, head.model)):
             return False  # A restart would reset its backoff, or interrupt its trial.
         others = [peer.report.head for peer in state.snapshot.peers if peer.report and peer.report.head]
-        (me, *machines), layers = state.machines()
+        (me, *machines), layers = state.machines(placement)
         ready = answers([me, *(each for each in machines if each.holds and not verifies(each.holds, layers))], layers)
         return ready and not any(other.complete and other.model == head.model for other in others)
 
-    # ------------------------------------------------------------ measuring
-
-    def _next_probe(self, up: bool) -> Steps[None] | None:
-        state = self.state
-        if state.model is None:
-            return None
-        if state.capacity is None or (
-            state.assigned_span is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)
-        ):
-            return self._probe_memory(state.model)
-        if (
-            state.load_blocker
-            and state.assigned_span is None
-            and state.reached(self._probed + targets.LOAD_BACKOFF_S[1])
-        ):
-            return self._probe_memory(state.model)  # The hub may have been unreachable.
-        if (
-            state.capacity == ModelCapacity()
-            and state.assigned_span is None
-            and self._holders() != self._probed_holders
-        ):
-            return self._probe_memory(state.model)
-        if state.capacity.pool is None and not self._probed_for_pool and self._is_pool_wanted():
-            return self._probe_memory(state.model)
-        return None
-
-    def _is_pool_wanted(self) -> bool:
-        """Return whether this machine could join a pool, and a peer has looked for cuts, because it wants one."""
-        _, *peers = self.state.machines()[0] if self.state.settings.can_pool else [None]
-        return any(each and each.room and each.room.pool and each.room.pool.cuts for each in peers)
-
-    def _holders(self) -> dict[str, object]:
-        """Return the peers that may share the desired model, each with the version that it has."""
-        reports = self.state.peer_members()
-        return {node: report.desired for node, report in reports.items() if report.holds and report.ready}
-
-    def _probe_memory(self, name: str) -> Steps[None]:
-        self._probed_holders, self._probed_for_pool = self._holders(), self._is_pool_wanted()
-        state, desired = self.state, self.state.saved.wish
-        capacity, layers, stored, unfit, self._probed = (
-            ModelCapacity(state.assigned_span == ALL),
-            1,
-            state.assigned_span == ALL,
-            "",
-            state.now,
-        )
-        is_placed = (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts
-        known = name in state.saved.sources or name in state.disk
-        if state.assigned_span != ALL and is_placed:
-            try:
-                probe = e.ProbeMemory(state.location(name), known, desired.weights if desired else "")
-                capacity, layers, stored, weights = yield probe
-                if capacity != ModelCapacity() and desired and desired.weights not in ("", weights):
-                    raise ModelError(
-                        "local model files differ from the cluster's; copy the cluster's here and pass them to --model"
-                    )
-            except ModelError as error:
-                capacity, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
-                if unfit != state.load_blocker:
-                    state.notify(f"note: this machine cannot serve {name}: {error}")
-        if is_placed and not unfit and state.settings.can_pool:
-            forced = state.settings.pool == "always"
-            request = e.ProbePool(name, state.location(name), known, capacity.whole, self._probed_for_pool, forced)
-            fit, state.pool_blocker = yield request
-            capacity, layers = replace(capacity, pool=fit), fit.layers if fit and fit.cuts else layers
-        state.capacity, state.layers, state.stored, state.load_blocker = capacity, layers, stored, unfit
-
-    def _measure_links(self) -> None:
+    def _measure_links(self, placement: ModelPlacement) -> None:
         """Measure one link at a time. Only a link's first measurement may compete with responses."""
         state = self.state
-        machines, layers = state.machines()
+        machines, layers = state.machines(placement)
         for peer in () if "link" in self._jobs else pool_candidates(machines[0], machines, layers)[:MAX_NEIGHBOURS]:
             connection = state.snapshot.connections.get(peer, 0)
             may_measure = peer not in machines[0].links or state.is_cluster_idle()
             if may_measure and state.reached(state.links.due(peer, connection)):
-                self._start("link", self._measure_link(peer, connection))
+                self._start("link", measuring.measure_link(state, peer, connection))
                 return
-
-    def _measure_link(self, peer: str, connection: int) -> Steps[None]:
-        if (sample := (yield e.MeasureLink(peer))) is None:
-            yield from self.state.sleep(targets.RETRY_S)
-        else:
-            self.state.links.record(peer, connection, sample, self.state.now)
-
-    def _update_speed(self) -> None:
-        state = self.state
-        if state.loaded_span() == ALL and (seconds := state.snapshot.forward_s.get(state.model or "")):
-            state.speed.measured(seconds)
-        (_, *peers), layers = state.machines()
-        if times := [each.seconds for each in peers if each.seconds and each.ready and each.holds == (0, layers)]:
-            state.speed.compare(min(times))
 
     # ------------------------------------------------------------ state for the next start
 
     def _record_assignment(self) -> None:
         """Save and announce the machine's role assignment once it is stable."""
-        state, before, holds = self.state, self.state.part, self.state.assigned_span
+        state, before, holds = self.state, self.state.part, self.state.default.assigned_span
         if state.serving_since is None or state.model is None:
             return
         due = drafting.target_needing_drafter(state)
-        if (state.needs_drafter and due) or (holds is None and state.me in plan(*state.machines())):
+        choice = state.draft_choices.get(state.model)
+        if (choice is None and due) or (holds is None and state.me in plan(*state.allotted(state.default))):
             return
         state.draft_error = state.draft_error if due else ""
-        blocked = state.model in state.failures or (state.saved.keeps and state.load_blocker)
-        if state.startup_error and (due or blocked or state.capacity is None):
+        blocked = state.model in state.failures or (state.saved.keeps and state.default.load_blocker)
+        if state.startup_error and (due or blocked or state.default.capacity is None):
             return  # The saved assignment is still the one to restore.
         state.startup_error = ""
-        # Models that were loaded on demand are not restored at the next start.
-        share, drafts = state.loaded_shard(), state.models_for(Role.DRAFTER)
+        # The node opens with the desired model. Placement loads the others once it runs.
+        share, drafts = state.loaded_shard(state.default), state.models_for(Role.DRAFTER)
         roles = state.assign(*(each.role for each in (share, *drafts) if each))
-        model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
+        choice = choice or DraftChoice(None, None, state.saved.found)
+        draft_model, found = choice.draft_model or drafting.FALLBACK_DRAFTER, choice.results
+        draft_target = choice.target or state.location(state.model)
+        model = state.location(state.model) if holds is not None else draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
-        assignment = RoleAssignment(roles, model, state.draft_model if drafts else None, before.why, layers)
+        assignment = RoleAssignment(roles, model, draft_model if drafts else None, before.why, layers)
         assignment = replace(assignment, pooled=isinstance(holds, PooledSpan))
         # Keep the reason from the initial benchmark until the machines have measured their speed.
-        known, self._reason = self._reason, state.measured_reason() or self._reason
+        known, self._reason = self._reason, state.measured_reason(state.default) or self._reason
         corrected = (
             self._reason != known and not state.saved.keeps and not due and status.role_reason(state) != before.why
         )
@@ -433,8 +337,8 @@ class Reconciler:
             assignment = replace(assignment, why=status.role_reason(state))
             state.actions.append(e.Notify(assignment))
         weights = share.source.weights if share else state.saved.weights
-        if (assignment, weights) != (before, state.saved.weights):
-            state.save(replace(state.saved, part=assignment, weights=weights))
+        if (assignment, weights, found) != (before, state.saved.weights, state.saved.found):
+            state.save(replace(state.saved, part=assignment, weights=weights, found=found))
 
 
 def _once(switch: e.Switch) -> Steps[bool]:

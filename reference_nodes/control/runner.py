@@ -77,6 +77,8 @@ class Runner:
         self.models = LoadedModels(node)
         self.activities: dict[e.Request, str] = {}
         """downloads and loads in progress, as display text"""
+        self.downloaded: dict[str, int] = {}
+        """thousandths of each download in progress, by target"""
         self._staged: Loaded | None = None
 
     async def run(self, request: e.Request) -> Any:
@@ -93,14 +95,16 @@ class Runner:
                 case e.MeasureLink(peer):
                     return await measure_link(self._node, id_bytes(peer))
                 case e.EstimateSize(location):
-                    return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), draft_budget()))
+                    size = await in_thread(lambda: bytes_of(locate(location or ""), compute)) if location else 0
+                    return size, *await in_thread(lambda: (capacity(), draft_budget()))
                 case e.Fetch():
                     return await self._fetch(request)
-                case e.Load(name, _, (first, end)):
+                case e.Load(name, _, (first, end), context):
                     self._announce(
                         request, f"loading layers {first} to {end - 1} of {name}" if end else f"loading {name}"
                     )
-                    return await self._stage(partial(self._load, request), request.location)
+                    await self._release_embeddings(request)
+                    return replace(await self._stage(partial(self._load, request), request.location), context=context)
                 case e.LoadDrafter(location, target):
                     return await self._stage(partial(load_drafter, location, target, compute=compute), location)
                 case e.ChooseDrafter():
@@ -193,6 +197,7 @@ class Runner:
                 raise ModelError(f"download cancelled: {model} is no longer needed here")
             step = "" if stage == "downloading" else f"{stage}, "
             self.activities[request] = f"downloading {model}: {step}{100 * done // max(total, 1)} %"
+            self.downloaded[request.name] = min(1000 * done // max(total, 1), 1000)
 
         if await in_thread(is_here, model):
             return
@@ -206,14 +211,23 @@ class Runner:
                 await in_thread(obtain, model, lambda _: range(*request.span), progress, self._report, self._compute)
         finally:
             cancelled.set()
+            self.downloaded.pop(request.name, None)
+
+    async def _release_embeddings(self, request: e.Load) -> None:
+        """Unload the idle embedding models whose memory a target needs. Layers may need all that is free."""
+        if self._node.release_embeddings and self._node.embedding_contexts():
+            is_whole = request.span == ALL
+            size = await in_thread(lambda: bytes_of(locate(request.location), self._compute)) if is_whole else inf
+            await self._node.release_embeddings(size)
 
     def _load(self, request: e.Load) -> Loaded:
         loaded: Loaded
+        compute = replace(self._compute, max_context=request.context) if request.context else self._compute
         if request.span == ALL:
-            loaded = load_verifier(request.location, self._report, compute=self._compute, announce=False)
+            loaded = load_verifier(request.location, self._report, compute=compute, announce=False)
         else:
             layers, pooled = "{}:{}".format(*request.span), isinstance(request.span, PooledSpan)
-            loaded = load_layer_range(request.location, layers, silent, self._compute, pooled)
+            loaded = load_layer_range(request.location, layers, silent, compute, pooled)
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer
         if offer.name != request.name:
             raise ModelError(f"the model at {request.location} is named {offer.name}, but {request.name} was requested")

@@ -147,19 +147,21 @@ class Sharing:
         served += [
             (each.source.name, each.source.location, TARGET) for each in state.models_for(Role.VERIFIER, Role.STAGE)
         ]
-        if (desired := state.model) and (location := state.saved.sources.get(desired) or state.disk.get(desired)):
-            served.append((desired, location, TARGET))
-        models = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}
-        if (found := meant(without_companion(name), models)) is None:
+        variants = [name for name, model in state.variants.items() if model in state.wanted_models]
+        for wanted in (*variants, *state.wanted_models):
+            if location := state.saved.sources.get(wanted) or state.disk.get(wanted):
+                served.append((wanted, location, TARGET))
+        by_name = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}
+        if (found := meant(without_companion(name), by_name)) is None:
             return None
-        location, use = models[found]
+        location, use = by_name[found]
         try:
             files = locate_some(location)
         except MODEL_ERRORS:  # It has not been downloaded yet.
             return None
         if not may_share(self._directory, state.settings, use, location):
             raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
-        is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
+        is_target = use == TARGET or found in [each.removesuffix(Q4) for each in state.wanted_models]
         if files.path is None:
             return None
         if name != without_companion(name):

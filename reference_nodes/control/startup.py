@@ -27,7 +27,7 @@ from reference_nodes.control.events import (
 from reference_nodes.control.roles import HOLDING, MODEL_ROLES, assign_roles
 from reference_nodes.control.saved_state import SavedState
 from reference_nodes.control.settings import DEFAULT_MODEL, UpSettings
-from reference_nodes.control.state import NodeState
+from reference_nodes.control.state import DraftChoice, NodeState
 from reference_nodes.local.terminal_output import clipped
 from reference_nodes.sessions import NoLeader, SessionFailed
 
@@ -91,8 +91,11 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     elif model and assignment.forward_s:  # It only votes for now, but can run these files as a standby.
         yield from _record_model(state, model, "model" in changed, unix_time)
     best = state.saved.found and state.saved.found.best()  # the best of the known draft models
-    state.draft_model = assignment.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
-    state.draft_target = assignment.model
+    draft_model = assignment.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
+    state.drafted = state.model or ""
+    state.draft_choices[state.drafted] = DraftChoice(draft_model, assignment.model, state.saved.found)
+    if state.startup_error and Role.DRAFTER in state.part.roles:
+        state.draft_choices.clear()
     if not state.startup_error:
         state.initial_assignment = assignment
         try:
@@ -104,7 +107,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
         # Once the node is open, a benchmark could slow down a response.
         forward_s = yield ForecastSpeed(state.location(state.model), state.model in state.saved.sources)
     if forward_s:
-        state.speed.measured(forward_s)
+        state.default.speed.measured(forward_s)
     cli_model = settings.model if "model" in settings.typed else None
     state.save(replace(state.saved, asked=settings.saved_form() | {"model": model}, typed_model=cli_model))
     state.prepared = True
@@ -125,7 +128,15 @@ def open_without_models(state: NodeState, error: Exception) -> None:
         state.startup_error = str(error) or type(error).__name__
         state.notify(f"note: this machine starts without its models, and keeps trying to load them: {error}")
     state.initial_assignment = RoleAssignment(state.assign(), None, None, NO_MODELS)
-    state.needs_drafter = Role.DRAFTER in state.part.roles
+    if Role.DRAFTER in state.part.roles:
+        state.draft_choices.clear()
+
+
+def restore_pinned_layers(state: NodeState) -> None:
+    """Retry the saved layers of a machine that started without them. The plan assigns none to pinned roles."""
+    retries = state.startup_error and state.saved.pinned and state.model not in state.failures
+    if retries and state.location(state.model or "") == state.part.model:
+        state.default.assigned_span = state.default.assigned_span or state.part.span
 
 
 def _is_complete(assignment: RoleAssignment | None) -> bool:

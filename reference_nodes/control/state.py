@@ -7,12 +7,17 @@ from dataclasses import replace
 from math import ceil, inf
 from typing import NamedTuple
 
+from dsdpmodels.files._builtin_models import PULLABLE
+from dsdpmodels.files._model_name import ModelName
 from dsdproto._durations import wire_us
 from dsdproto._private_models import public_targets
-from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
+from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, ModelUse, Role
 from dsdproto.wire import messages as m
 from reference_nodes.cluster.availability import Availability, Need, can_get_files, who_can_serve, without_downloads
-from reference_nodes.cluster.model_register import UNKNOWN
+from reference_nodes.cluster.demands import Wanted
+from reference_nodes.cluster.model_register import UNKNOWN, DesiredModel
+from reference_nodes.cluster.model_reports import SHARED_FIELDS, encode_record, record_of, records_in
+from reference_nodes.cluster.model_settings import ModelSettings
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.cluster.placement import (
     Machine,
@@ -25,23 +30,24 @@ from reference_nodes.cluster.placement import (
     plan,
 )
 from reference_nodes.cluster.placement.machines import PooledSpan
-from reference_nodes.cluster.placement.pool_costs import Layout
+from reference_nodes.cluster.placement.model_set import Allotment
 from reference_nodes.cluster.view import (
     ALL,
     failure_to_wire,
     id_bytes,
     id_text,
     is_complete_pool,
-    links_from_wire,
     links_to_wire,
     machines_of,
+    member_machine,
     offered_context,
     to_wire,
 )
 from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.draft_results import DraftResults
 from reference_nodes.control.events import Action, Model, Notify, Observed, Save, Steps
 from reference_nodes.control.link_speeds import LinkSpeeds
-from reference_nodes.control.pool_failures import PoolFailures
+from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.roles import assign_roles
 from reference_nodes.control.saved_state import SavedState
 from reference_nodes.control.settings import UpSettings
@@ -59,6 +65,17 @@ class LoadFailure(NamedTuple):
     retry_at: float
     node: str | None
     """the machine on which it failed; None if the cause is no single machine's"""
+
+
+class DraftChoice(NamedTuple):
+    """How this machine drafts for one target."""
+
+    draft_model: str | None
+    """the one that it uses, or would use if it held no layers; None if none is useful"""
+    target: str | None
+    """the location of the target's tokenizer"""
+    results: DraftResults | None = None
+    """the candidates' speedups, if they were compared"""
 
 
 class NodeState:
@@ -91,56 +108,63 @@ class NodeState:
         """locations of the models on this machine's disk, by name"""
         self.private: frozenset[str] = frozenset()
         """the names of those that peers may not download"""
+        self.weights_ids: Mapping[str, bytes] = {}
+        """for the names on this disk that may share their weights with others"""
+        self.variants: Mapping[str, str] = {}
+        """for a name whose weights are served under another, that name"""
+        self.embedding_models: tuple[str, ...] = ()
+        self.named_settings: Mapping[str, ModelSettings] = {}
+        """what `dsdp set` has given each name"""
+        self.model_settings: Mapping[str, list[ModelSettings]] = {}
+        """the same, by the name under which the weights are served"""
         self.idle_timers = IdleTimers()
-        """for the targets other than the desired model"""
         self.last_used = self.idle_timers.last_used
         self.draining: str | None = None
         """the target for which clients should open no new sessions (clause PL-11)"""
         self.failures: dict[str, LoadFailure] = {}
         """by model"""
-        self.loading: str | None = None
-        """the model that is being loaded on demand"""
-        self.load_started = False
-        """whether the current job has begun to read its model"""
-        self.draft_model: str | None = None
-        """its draft model for the desired model, or the one that it would use if it held no layers"""
-        self.draft_target: str | None = None
-        """the location of the desired model's tokenizer"""
-        self.needs_drafter = False
-        """whether a draft model has yet to be chosen for a new desired model"""
-        self.generation = 0
-        """counts desired models, so that jobs for an earlier one can be cancelled"""
-        self.speed = Speed()
-        self.links = LinkSpeeds()
-        self._view_inputs: object = None
-        self.reset()
-
-    def reset(self) -> None:
-        """Clear all state that belongs to the previous desired model."""
-        self.generation += 1
-        self.assigned_span = self.loaded_span()
-        """the layers that it has loaded or is going to load"""
-        self.urgent = self.evicted = self.stored = False
-        """whether changing its layers may interrupt responses; whether they were unloaded to make space for
-        another model; whether the whole model is on its disk"""
-        self.capacity: ModelCapacity | None = None
-        """how much of the model fits in its memory; None until probed"""
-        self.load_blocker = ""
-        """why it cannot run the model at all"""
-        self.pool_blocker = ""
-        """why the model cannot be pooled"""
-        self.pool_failures = PoolFailures()
-        self.prepared_span: Span | None = None
-        """the layers of a pool that it has downloaded and checked"""
-        self.forming_pool: Layout = {}
-        """the pool that it belongs to, while all of its layers are assigned but it has not answered yet"""
-        self.formed_pool: Layout = {}
-        """the last one that has answered"""
-        self.layers, self.placement = 1, PlacementController(self.me)
-        """the model's layer count, and the controller that assigns layers to this machine"""
+        self.draft_choices: dict[str, DraftChoice] = {}
+        """by target; one without an entry has yet to get a draft model"""
+        self.drafted = ""
+        """the target for which the current draft model was loaded"""
+        self.named_drafter = settings.draft_model
+        """the draft model that the user had chosen for it then"""
         self.serving_since: float | None = None
-        self.failed_loads = 0
-        """consecutive failures to download or load its layers"""
+        """since when the desired model has been served"""
+        self.links = LinkSpeeds()
+        self.leaving_members: tuple[m.NodeReport, ...] = ()
+        """the reports of draining peers, which :attr:`snapshot` omits"""
+        self.placements: dict[str, ModelPlacement] = {}
+        """by name, for each model that is wanted in the cluster or loaded here"""
+        self.wanted_models: Mapping[str, Wanted] = {}
+        self.allotments: Mapping[str, Allotment] = {}
+        self.default = ModelPlacement(saved.wish or UNKNOWN, PlacementController(me))
+        """the placement of the desired model; not among the others while that is unknown"""
+        self._views: dict[str, tuple[object, tuple[list[Machine], int]]] = {}
+
+    def track(self, version: DesiredModel, speed: Speed | None = None) -> ModelPlacement:
+        """Start a new record for a model, with whatever is loaded of it."""
+        placement = ModelPlacement(version, PlacementController(self.me), speed or Speed())
+        placement.assigned_span = self.loaded_span(placement)
+        self.placements[version.model] = placement
+        return placement
+
+    def forget(self, placement: ModelPlacement) -> None:
+        del self.placements[placement.name]
+        self._views.pop(placement.name, None)
+        for condition in ("orphan", "probes", "queued"):
+            self.since.pop(f"{condition} {placement.name}", None)
+        if self.previous_model == placement.name:
+            self.previous_model = None
+
+    def reset(self, *, keep_speed: bool = True) -> None:
+        """Start a new record for the desired model. The previous one is then placed like any other."""
+        self.default.version = replace(self.default.version, stamp=0)
+        self.default.assigned_span = self.loaded_span(self.default)  # That cancels its download.
+        self.serving_since = None
+        if self.saved.wish is not None:
+            speed = self.default.speed  # It knows how much slower this machine is than its peers.
+            self.default = self.track(self.saved.wish, replace(speed, seconds=speed.seconds if keep_speed else None))
 
     def reached(self, time: float) -> bool:
         """Return whether ``time`` has been reached. If not, schedule a Tick for it."""
@@ -188,7 +212,7 @@ class NodeState:
     @property
     def follows_cluster(self) -> bool:
         """Whether it adopts the cluster's model. A machine that was told to serve a different model keeps that one."""
-        dedicated = self.saved.keeps and (self.assigned_span is not None or bool(self.startup_error))
+        dedicated = self.saved.keeps and (self.default.assigned_span is not None or bool(self.startup_error))
         return self.saved.wish is None or self.saved.wish.stamp > 0 or not dedicated
 
     @property
@@ -212,125 +236,164 @@ class NodeState:
         """Return the loaded models that run in any of these roles."""
         return [model for model in self.models if model.role in roles]
 
-    def loaded_shard(self) -> Model | None:
-        """Return the loaded part of the desired model. Other weights of the same name do not count (clause PL-5)."""
-        desired = self.saved.wish
+    def loaded_shard(self, placement: ModelPlacement) -> Model | None:
+        """Return the loaded part of a model. Other weights (clause PL-5) or another context length do not count."""
+        weights, context = placement.version.weights, self.context_of(placement.name)
         for model in self.models:
             source = model.source
-            if desired and model.role != Role.DRAFTER and source.name == desired.model:
-                same_path = not desired.weights and source.location == self.location(source.name)
-                if source.weights == desired.weights or same_path:
+            if model.role != Role.DRAFTER and source.name == placement.name and model.context == context:
+                same_path = not weights and source.location == self.location(source.name)
+                if source.weights == weights or same_path:
                     return model
         return None
 
-    def loaded_span(self) -> Span | None:
-        return share.span if (share := self.loaded_shard()) else None
+    def loaded_span(self, placement: ModelPlacement) -> Span | None:
+        return share.span if (share := self.loaded_shard(placement)) else None
+
+    def context_of(self, name: str) -> int | None:
+        """Return the context length that `dsdp set` gives a model: the longest among the names of its weights."""
+        return max((each.max_context or 0 for each in self.model_settings.get(name, ())), default=0) or None
+
+    def draft_model_for(self, name: str) -> str | None:
+        """Return the draft model that the user has chosen for a target. A peer's choice is never a path."""
+        chosen = [ModelName.parse(x.draft_model) for x in self.model_settings.get(name, ()) if x.draft_model]
+        for each in chosen:
+            if found := each.select(self.disk):
+                return self.disk[found]
+            if each.hub or each.base in (*PULLABLE, "ngram"):
+                return str(each)
+        return self.settings.draft_model
 
     def roles_with(self, *more: Role) -> frozenset[Role]:
         """Return the roles for its HELLO. It is a client so that it links to all, and never drops a pinned role."""
         kept = map(Role, self.snapshot.hello.roles if self.saved.pinned else [Role.CLIENT])
         return frozenset({*kept, *self.assign(*more, *(model.role for model in self.models))})
 
-    def machine(self) -> Machine:
-        """Return this machine's input to the placement policy."""
-        pinned, drafts = self.saved.pinned, self.needs_drafter or self.draft_model is not None
-        room, ready = (
-            ModelCapacity() if self.model in self.failures else self.capacity,
-            self.assigned_span == self.loaded_span(),
-        )
-        seconds = self.speed.seconds or (0.0 if pinned else None)
+    def record(self, placement: ModelPlacement) -> m.ModelReport:
+        """Return this machine's report on a model."""
+        name, pinned, span = placement.name, self.saved.pinned, placement.assigned_span
+        shard, head = self.loaded_shard(placement), self.snapshot.head
+        room = ModelCapacity() if name in self.failures else placement.capacity
+        seconds = placement.speed.seconds or (0.0 if pinned else None)
+        # A head knows the layer count even if the memory probe skipped it because the whole model fits.
+        layers = head.layers if head and head.model == name and shard else placement.layers
         # A machine with pinned roles is not probed. Its files still matter, as a source for the others.
-        stored = self.stored or (pinned and self.model in self.disk and self.model not in self.private)
-        machine = Machine(self.me, self.assigned_span, ready, room, self.saved.keeps, pinned, drafts, stored, seconds)
-        if not self.settings.can_pool:
-            return machine
-        is_member = isinstance(self.assigned_span, PooledSpan)
-        return replace(
-            machine,
-            links=links_from_wire(links_to_wire(self.links.reported())),  # It must plan with what peers see.
-            failures=self.pool_failures.active,
-            prepared=self.prepared_span,
-            is_complete=is_member and is_complete_pool(self.snapshot.head, self.model),
-            is_leaving=is_member and self.snapshot.leaving,
+        is_unprobed = (pinned and name not in self.private) or (room is None and not placement.version.stamp)
+        ppm = min(round(placement.capacity.share * 1e6), m.U32) if placement.capacity else 0
+        return m.ModelReport(
+            name=name,
+            layers=min(layers, MAX_LAYERS),
+            weights=bytes.fromhex(shard.source.weights if shard else placement.weights) or None,
+            holds=span and (span[0], span[1]),
+            pooled=1 if isinstance(span, PooledSpan) else None,
+            pool=room.pool if room else None,
+            ready=int(span == (shard and shard.span)),
+            room=m.MemoryFit(whole=int(room.whole), head=room.head, stage=room.stage, share_ppm=ppm) if room else None,
+            stored=int(placement.stored or (is_unprobed and name in self.disk)),
+            forward_us=None if seconds is None else wire_us(seconds),
+            use=int(placement.use),
+            used=placement.used,
+            pool_failures=tuple(map(failure_to_wire, placement.pool_failures.active)),
+            prepared=tuple(placement.prepared_span or ()),
+            downloaded=self.snapshot.downloaded.get(name),
         )
 
     def report(self) -> m.NodeReport:
-        me, saved = self.machine(), self.saved
+        return replace(self._placement_report(), models=self._local_models())
+
+    def _placement_report(self) -> m.NodeReport:
+        saved, records = self.saved, {name: self.record(each) for name, each in self.placements.items()}
+        own = records.get(self.default.name) or self.record(self.default)
         return m.NodeReport(
             desired=to_wire(saved.wish) if saved.wish else None,
             previous=to_wire(saved.rollback.desired) if saved.rollback else None,
             abandoned=saved.abandoned,
             follows=int(self.follows_cluster),
-            pinned=int(me.fixed),
+            pinned=int(saved.pinned),
             busy=int(self.snapshot.busy),
-            layers=min(self._layers(), MAX_LAYERS),
-            holds=me.holds and (me.holds[0], me.holds[1]),
-            pooled=1 if isinstance(me.holds, PooledSpan) else None,
-            pool=me.room.pool if me.room else None,
-            ready=int(me.ready),
-            room=m.MemoryFit(whole=int(me.room.whole), head=me.room.head, stage=me.room.stage) if me.room else None,
-            keeps=int(me.keeps),
-            drafts=int(me.drafts),
-            stored=int(me.stored),
-            forward_us=None if me.seconds is None else wire_us(me.seconds),
-            models=self._local_models(),
+            keeps=int(saved.keeps),
+            drafts=int(self.has_drafts),
             host=self.settings.host,
-            max_context=min(self.settings.compute.max_context or 0, m.U32) or None,
-            links=links_to_wire(me.links),
-            pool_failures=tuple(map(failure_to_wire, me.failures)),
-            prepared=tuple(me.prepared or ()),
+            max_context=min(self.context_of(self.default.name) or self.settings.compute.max_context or 0, m.U32)
+            or None,
+            links=links_to_wire(self.links.reported()) if self.settings.can_pool else (),
+            placements=tuple(map(encode_record, records.values()))[:MAX_LOCAL_MODELS],
+            **{field: getattr(own, field) for field in SHARED_FIELDS},
         )
 
-    def _layers(self) -> int:
-        """Return the layer count. A head knows it even if the memory probe skipped it because the whole model fits."""
-        head = self.snapshot.head
-        return head.layers if head and head.model == self.model and self.loaded_shard() else self.layers
+    @property
+    def has_drafts(self) -> bool:
+        """Whether it has a useful draft model, or has yet to look for one."""
+        choice = self.draft_choices.get(self.model or "")
+        return choice is None or choice.draft_model is not None
 
     def held_back_model(self) -> str | None:
         """Return the target for which clients should open no new sessions, so that some machine can unload it."""
-        if self.draining or not is_complete_pool(self.snapshot.head, self.model):
+        head = self.snapshot.head
+        if self.draining or head is None or not is_complete_pool(head, head.model):
             return self.draining
         for peer in self.snapshot.peers:
             # A stage that has downloaded its next layers waits until the pool is idle, which steady load prevents.
-            node = peer.report and peer.report.node
-            if node and node.holds and not node.ready and (node.stored or node.prepared == node.holds):
-                stages = [x for x in peer.hello.models if x.role == Role.STAGE and x.name == self.model]
-                if any(each.layers != node.holds for each in stages):
-                    return self.model
+            own = peer.report and peer.report.node and record_of(peer.report.node, head.model)
+            if own and own.holds and not own.ready and (own.stored or own.prepared == own.holds):
+                stages = [x for x in peer.hello.models if x.role == Role.STAGE and x.name == head.model]
+                if any(each.layers != own.holds for each in stages):
+                    return head.model
         return None
 
     def _local_models(self) -> tuple[m.LocalModel, ...]:
-        failed = dict(self.failures)
-        if self.model and self.load_blocker:
-            failed[self.model] = LoadFailure(self.load_blocker, inf, self.me)
+        failed = {name: LoadFailure(text, inf, None) for name in self.allotments if (text := self.why_no_memory(name))}
+        failed |= self.failures
+        blocked = [x for x in self.placements.values() if x.load_blocker and (x.version.stamp or x.name in self.disk)]
+        failed |= {each.name: LoadFailure(each.load_blocker, inf, self.me) for each in blocked}
         nodes = {name: id_bytes(each.node) for name, each in failed.items() if each.node}
         states = [(name, ModelState.FAILED) for name in failed]
-        states += [(self.loading, ModelState.LOADING)] if self.loading else []
+        loading = [name for name, x in self.placements.items() if x.assigned_span not in (None, self.loaded_span(x))]
+        states += [(name, ModelState.LOADING) for name in loading]
         states += [(held_back, ModelState.DRAINING)] if (held_back := self.held_back_model()) else []
         for name in (model.source.name for model in self.models_for(Role.VERIFIER)):
-            active = name in self.snapshot.active or not self.reached(self.last_used[name] + ACTIVE_S)
-            states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
-        if self.assigned_span in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.snapshot.hello.roles):
+            states.append((name, ModelState.ACTIVE if self.was_used(name, ACTIVE_S) else ModelState.LOADED))
+        if not self.saved.pinned or Role.VERIFIER in self.snapshot.hello.roles:
             # A client does not see verifiers outside `dsdp up`, and would wait for a load that never happens.
             others = [peer.hello for peer in self.snapshot.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
-            # Placement fetches the desired model if its holder is lost, so requests should wait for that too.
-            capacity = self.capacity if self.stored or self._can_get_files() else None
-            stands_in = capacity and capacity.whole and not (self.saved.pinned or self.saved.rollback)
-            names = dict.fromkeys([*self.disk, self.model] if self.model and stands_in else self.disk)
+            # Placement downloads a model that is wanted without a request, so requests should wait for that too.
+            standing = [x for name, x in self.placements.items() if self.is_standing(name) and not self.saved.rollback]
+            fitting = [x for x in standing if x.capacity and x.capacity.whole and not self.saved.pinned]
+            names = dict.fromkeys([*self.disk, *(x.name for x in fitting if x.stored or self._can_get_files(x))])
             states += [(name, ModelState.STORED) for name in names if name not in failed and name not in served]
-        expiries = {name: ceil(self.idle_timers.deadline(name)) for name in self.idle_timers.keep_alive_s}
+        states += [(name, ModelState.EMBEDDING) for name in self.embedding_models]
+        timed = [name for name in self.idle_timers.keep_alive_s if not self.is_standing(name)]
+        expiries = {name: ceil(self.idle_timers.deadline(name)) for name in timed}
         return tuple(
             m.LocalModel(
                 name=name,
                 state=int(state),
                 reason=clipped(failed[name].reason if name in failed else "", MAX_REASON) or None,
                 failed_on=nodes.get(name),
-                expires=None if name == self.model else expiries.get(name),
+                expires=expiries.get(name),
                 private=1 if name in self.private else None,
+                weights_id=self.weights_ids.get(name),
             )
             for name, state in states[:MAX_LOCAL_MODELS]
         )
+
+    def why_no_memory(self, name: str) -> str:
+        """Return why a request for a model on this disk cannot be served, or an empty string."""
+        allotment = self.allotments.get(name, Allotment(()))
+        if allotment.kept:
+            kept = " and ".join(allotment.kept)
+            return f"it does not fit beside {kept}. Release that with `dsdp set {allotment.kept[0]} --forget keep`"
+        if allotment.fits or self.is_standing(name) or name not in self.disk:
+            return ""
+        return "the machines that can get its files together lack the memory for it. Add a machine, or use `:q4`"
+
+    def is_standing(self, name: str) -> bool:
+        """Return whether a model is wanted without any request."""
+        return name == self.default.name or (name in self.wanted_models and self.wanted_models[name].is_standing)
+
+    def was_used(self, name: str, within_s: float) -> bool:
+        return name in self.snapshot.active or not self.reached(self.last_used.get(name, -inf) + within_s)
 
     # ------------------------------------------------------------ the cluster
 
@@ -342,20 +405,40 @@ class NodeState:
         """Return the reports of all nodes that ``dsdp up`` runs, including this one, by id."""
         return {self.me: self.report(), **self.peer_members()}
 
-    def machines(self) -> tuple[list[Machine], int]:
-        """See :func:`machines_of`. The result is cached, since each pass needs it several times; do not modify it."""
-        me = replace(self.machine(), context=offered_context(self.snapshot.hello, self.model))
-        inputs = me, self._layers(), self.snapshot.peers, self.saved.wish or UNKNOWN
-        if (inputs, self.private) != self._view_inputs:
-            self._view_inputs = inputs, self.private
-            machines, layers = machines_of(*inputs)
-            self._view = machines if self._can_get_files() else without_downloads(machines), layers
-        return self._view
+    def records(self, name: str) -> dict[str, m.ModelReport]:
+        """Return the other members' reports on a model, by id."""
+        return {node: record for node, each in self.peer_members().items() if (record := record_of(each, name))}
 
-    def _can_get_files(self) -> bool:
-        """Return whether a machine without the desired model could download it, from here or elsewhere."""
-        is_source = (self.machine().stored or self.loaded_span() == ALL) and self.model not in self.private
-        return is_source or can_get_files(self.saved.wish or UNKNOWN, self.snapshot.peers)
+    def machines(self, placement: ModelPlacement) -> tuple[list[Machine], int]:
+        """Return :func:`machines_of` a model, as if it were the only one. The result is cached; do not modify it."""
+        seen, report, record = self.snapshot, self._placement_report(), self.record(placement)
+        inputs = (
+            replace(report, placements=(encode_record(record),)),
+            seen,
+            placement.version,
+            self.private,
+            self.is_standing(record.name),
+        )
+        if placement.name not in self._views or self._views[placement.name][0] != inputs:
+            own = Peer(seen.hello, m.PeerReport(head=seen.head, node=report, leaving=int(seen.leaving)))
+            me = replace(member_machine(self.me, own, record), context=offered_context(seen.hello, placement.name))
+            machines, layers = machines_of(me, record.layers, seen.peers, placement.version)
+            has_files = self._can_get_files(placement)
+            self._views[placement.name] = inputs, (machines if has_files else without_downloads(machines), layers)
+        return self._views[placement.name][1]
+
+    def allotted(self, placement: ModelPlacement) -> tuple[list[Machine], int]:
+        """Like :meth:`machines`, with only the memory that the other models leave."""
+        machines, layers = self.machines(placement)
+        allotment = self.allotments.get(placement.name)
+        return list(allotment.machines) if allotment else machines, layers
+
+    def _can_get_files(self, placement: ModelPlacement) -> bool:
+        """Return whether a machine without a model could download it. A request never uses the hub."""
+        name = placement.name
+        is_source = (self.record(placement).stored or self.loaded_span(placement) == ALL) and name not in self.private
+        from_hub = self.is_standing(name)
+        return bool(is_source) or can_get_files(placement.version, self.snapshot.peers, from_hub=from_hub)
 
     def nodes(self) -> list[Peer]:
         """Return this node as its peers see it, and then those peers."""
@@ -389,15 +472,21 @@ class NodeState:
         """Return whether no machine is generating a response, according to the reports."""
         return not self.snapshot.busy and not any(report.busy for report in self.peer_members().values())
 
+    def is_quiet(self, placement: ModelPlacement) -> bool:
+        """Return whether no response uses a model. A busy machine that names no model may be using any."""
+        records = [each for report in self.peer_members().values() for each in records_in(report)]
+        running = {each.name for each in records if each.use >= ModelUse.RUNNING} | self.snapshot.active
+        return self.is_cluster_idle() or (bool(running) and placement.name not in running)
+
     def serving(self) -> bool:
         """Return whether the desired model is offered, and the cluster has all of its layers loaded."""
-        return self.model in self.offers() and answers(*self.machines())
+        return self.model in self.offers() and answers(*self.machines(self.default))
 
-    def measured_reason(self) -> Reason | None:
-        """Return why this machine holds the whole model, or None until its speed can be compared with all holders."""
-        if self.assigned_span != ALL:
+    def measured_reason(self, placement: ModelPlacement) -> Reason | None:
+        """Return why this machine holds a whole model, or None until it can be compared with all holders."""
+        if placement.assigned_span != ALL:
             return None
-        machines, layers = self.machines()
+        machines, layers = self.machines(placement)
         share = plan(machines, layers).get(self.me)
         times = [each.seconds for each in machines if each.holds == (0, layers)]
         measured = len(times) > 1 and None not in times

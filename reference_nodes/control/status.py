@@ -14,6 +14,7 @@ from reference_nodes.cluster.placement.planner import pool_of
 from reference_nodes.cluster.survival import MIN_VOTERS, Names, survival
 from reference_nodes.cluster.view import ALL, brief_id
 from reference_nodes.control.drafting import missing_drafter
+from reference_nodes.control.model_status import describe_models
 from reference_nodes.control.pool_status import describe_pool, pool_reason
 from reference_nodes.control.state import NodeState
 from reference_nodes.local.terminal_output import plain
@@ -27,7 +28,7 @@ def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     """Return the fields of the status document's section ``up`` that follow from the state."""
     listing = model_listing(state.members().values(), state.offers(), machine_name)
     problem = unavailable_reason(state, machine_name)
-    others, own = state.peer_members(), state.report()
+    others, own, models = state.peer_members(), state.report(), describe_models(state, machine_name)
     return listing | {
         "model": state.model,
         "why": state.part.why,
@@ -40,16 +41,30 @@ def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
         },
         "trouble": problem,
         "failed_change": change if (change := state.failed_change) and change["kept"] == state.model else None,
-        "survival": survival(state.saved.wish, state.nodes(), machine_name),
+        "models": models,
+        "survival": _overall_survival(state, models, machine_name),
         "pool": pool_status(state, machine_name),
         "loadable": [name for name in listing["loadable"] if not problem or name != state.model],
         "elsewhere": [{"node": node, "machine": machine_name(node), "api": others[node].api} for node in others],
     }
 
 
+def _overall_survival(state: NodeState, models: list[dict[str, Any]], machine_name: Names) -> dict[str, Any]:
+    """Return the default model's prediction, with a text that covers each loaded model."""
+    loaded = {each["name"]: each["survival"] for each in models if each["survival"]}
+    default = loaded.get(state.model) or survival(state.model or "", state.saved.wish, state.nodes(), machine_name)
+    names: dict[str, list[str]] = {}
+    for name, each in loaded.items():
+        names.setdefault(each["text"], []).append(name)
+    if list(names) in ([], [default["text"]]):
+        return default
+    text = " ".join(f"{' and '.join(found)}: {each}" for each, found in names.items())
+    return default | {"safe": default["safe"] and all(each["safe"] for each in loaded.values()), "text": text}
+
+
 def pool_status(state: NodeState, machine_name: Names) -> dict[str, Any] | None:
     """See :func:`describe_pool`."""
-    return describe_pool(*state.machines(), state.pool_blocker, machine_name)
+    return describe_pool(*state.machines(state.default), state.default.pool_blocker, machine_name)
 
 
 def unavailable_reason(state: NodeState, machine_name: Names = brief_id) -> str | None:
@@ -60,13 +75,13 @@ def unavailable_reason(state: NodeState, machine_name: Names = brief_id) -> str 
 def problems(state: NodeState) -> dict[str, Problem | None]:
     """Return this machine's model faults by code, with None for those that it does not have."""
     failure = state.failures.get(state.model or "")
-    own_failures = state.machines()[0][0].failures if state.settings.can_pool else ()
+    own_failures = state.machines(state.default)[0][0].failures if state.settings.can_pool else ()
     pool_failure = next((each.reason for each in own_failures if not each.is_unsupported), "")
     errors = {
         "started-without-models": ("started without its models", state.startup_error),
         "model-not-loaded": (
             f"cannot load {state.model}",
-            failure.reason if failure else state.load_blocker if state.saved.keeps else "",
+            failure.reason if failure else state.default.load_blocker if state.saved.keeps else "",
         ),
         "pool-failed": (f"cannot take part in a pool of {state.model}", plain(pool_failure)),
         "drafter-not-loaded": ("cannot draft", state.draft_error),
@@ -80,23 +95,28 @@ def problems(state: NodeState) -> dict[str, Problem | None]:
 
 def describe_fault_tolerance(state: NodeState, machine_name: Names) -> tuple[bool, str]:
     """Return whether a `quorum` session survives the loss of any one machine, and what happens to any response."""
-    found = survival(state.saved.wish, state.nodes(), machine_name)
+    found = _overall_survival(state, describe_models(state, machine_name), machine_name)
     return found["safe"], found["text"]
 
 
 def role_reason(state: NodeState) -> str:
     """Return why this machine has its current roles."""
-    share = plan(*state.machines()).get(state.me)
-    if state.saved.pinned or (share is None and state.assigned_span is not None):
+    share = plan(*state.machines(state.default)).get(state.me)
+    if state.saved.pinned or (share is None and state.default.assigned_span is not None):
         return state.part.why
-    if share is None or state.assigned_span is None:
+    if share is None or state.default.assigned_span is None:
         return "other machines run the model"
-    if isinstance(state.assigned_span, PooledSpan):
-        return pool_reason(state.model, state.assigned_span, state.me, pool_of(*state.machines()))
-    what = state.model if state.assigned_span == ALL else f"{format_layers(*state.assigned_span)} of {state.model}"
+    if isinstance(state.default.assigned_span, PooledSpan):
+        return pool_reason(state.model, state.default.assigned_span, state.me, pool_of(*state.machines(state.default)))
+    what = (
+        state.model
+        if state.default.assigned_span == ALL
+        else f"{format_layers(*state.default.assigned_span)} of {state.model}"
+    )
+    milliseconds = 1000 * (state.default.speed.seconds or 0)
     return {
         Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
-        Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, so responses finish sooner",
+        Reason.FASTER: f"a token takes {milliseconds:.0f} ms here, so responses finish sooner",
         Reason.IDLE: "it has no useful draft model, so it shares the load",
         Reason.STANDS_IN: f"the cluster lacked {what}",
         Reason.POOLED: f"it runs {what} until the pool is ready",

@@ -87,6 +87,20 @@ class Overview(Diagnosis):
         paused = [bool(entry["resting"]) for entry in reports if entry["node"].text == machine.node]
         return text + (", and is paused because it would add no speed" if paused and all(paused) else "")
 
+    def models(self) -> list[str]:
+        """Return a line on where each model is, or why it is not loaded. One model alone needs none."""
+        lines = []
+        for name, model in self._models.items() if len(self._models) > 1 else ():
+            marks = ", ".join(mark for mark in ("default", "kept") if model[mark])
+            places = [
+                f"{each['machine'].text} ({_layers(each['layers'])})" if each["layers"] else each["machine"].text
+                for each in model["machines"]
+            ]
+            state = f"on {' and '.join(places)}" if model["state"].text == "loaded" else model["state"].text
+            reason = f": {model['reason'].text}" if model["reason"] else ""
+            lines.append(f"{name}{f' ({marks})' if marks else ''} is {state}{reason.rstrip('.')}.")
+        return lines
+
     def speed(self, every_pair: bool = False) -> list[str]:
         """See :func:`speed_lines`."""
         return speed_lines(self._machines, self._serving, every_pair)

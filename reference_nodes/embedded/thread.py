@@ -67,7 +67,7 @@ class NodeThread:
             decision = await self.catalogue.resolve(name or self.model())
             if isinstance(decision, Refuse):
                 raise decision.error()
-            return decision.name
+            return decision.names[-1] if decision.names else decision.name
 
         return trio.from_thread.run(resolve, trio_token=self._token)
 

@@ -199,7 +199,7 @@ def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
         "max_tokens": context,
         **known,
         **(_capabilities(service, model.target) if model.target else {}),
-        **({"embedding": True} if model.embedding else {}),
+        **({"embedding": True} if model.is_embedding else {}),
         "status": {"value": "loaded" if model.loaded else "unloaded"},
     }
 

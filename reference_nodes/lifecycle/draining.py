@@ -13,7 +13,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.stage import Stage
 from dsdpsystem._processes import SHUTDOWN_SIGNALS
-from reference_nodes.local.drain_files import DrainReport
+from reference_nodes.local.drain_files import DrainReport, stranded_text
 from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
@@ -22,6 +22,8 @@ STALL_TIMEOUT_S = 120.0
 """Seconds without progress in any session after which a drain ends."""
 PREPARATION_TIMEOUT_S = 900.0
 """The same while a request has no session, because it waits for a model, an encoder or embeddings."""
+MOVE_NOTICE_S = 2.0
+"""Seconds for other machines to announce that they take over a model."""
 STAGE_IDLE_S = 10.0
 MAX_ANNOUNCED_S = 30 * 86_400.0
 """What peers are told of a drain without a deadline. CAPACITY can hold 49 days."""
@@ -96,6 +98,10 @@ def _expects_continuation(node: Node) -> bool:
     return trio.current_time() < max(times, default=-inf)
 
 
+def stranded_models(node: Node) -> dict[str, int | None]:
+    return node.upkeep.stranded_models() if node.upkeep else {}
+
+
 def _progress(node: Node) -> object:
     """Return a value that changes whenever a session advances, even within its prompt."""
     leader = node.host.machine.roles.get(Role.LEADER)
@@ -106,6 +112,7 @@ def _progress(node: Node) -> object:
         [each.counters.forwards for each in node.verifiers],
         Role.STAGE in node.host.machine.roles and node.host.messages,
         len(node.requests),
+        stranded_models(node),
     )
 
 
@@ -119,6 +126,11 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
     def remaining() -> int:
         return sum(unfinished_work(node)) if finish else count_verified_sessions(node)
 
+    def is_moving_models() -> bool:
+        stranded = stranded_models(node)
+        is_early = trio.current_time() < began_at + MOVE_NOTICE_S
+        return any(is_early or progress is not None for progress in stranded.values())
+
     async def announce() -> None:
         await node.host.call(lambda machine, now: machine.leave(min(within, MAX_ANNOUNCED_S), now))
 
@@ -127,9 +139,9 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
     hello = node.hello
     await announce()
     progress = _progress(node)
-    progressed_at = trio.current_time()
+    began_at = progressed_at = trio.current_time()
     with trio.move_on_after(within):
-        while remaining() or (finish and _expects_continuation(node)):
+        while remaining() or (finish and (_expects_continuation(node) or is_moving_models())):
             if node.hello is not hello:  # An accepted request has loaded a model.
                 hello = node.hello
                 await announce()
@@ -147,12 +159,13 @@ async def wait_for_shutdown(
     signals: AsyncIterator[int],
     running: Callable[[], Node | None],
     say: Callable[[str], None],
-    report: Callable[[DrainReport], None] = lambda report: None,
+    report: Callable[..., None] = lambda *report: None,
 ) -> None:
     """Return when the process should exit: after a signal, once the node has drained, or at once on a further Ctrl-C.
 
     :param signals: yields :data:`SIGNALS` and :data:`REQUESTED` as they arrive.
-    :param report: called with the unfinished work whenever it changes, and last with what is lost.
+    :param report: called with the unfinished work whenever it changes, and last with what is lost,
+        followed by the models that no other machine can serve.
     """
     finish = await anext(signals) in (DRAIN, REQUESTED)
     node = running()
@@ -184,6 +197,9 @@ async def wait_for_shutdown(
         nursery.start_soon(report_changes)
         await leave(node, inf if finish else LEAVE_SECONDS, finish=finish)
         nursery.cancel_scope.cancel()
-    report(lost := unfinished_work(node))
+    stranded = list(stranded_models(node)) if finish else []
+    report(lost := unfinished_work(node), *stranded)
+    if stranded:
+        say(f"warning: {stranded_text(stranded)}")
     if any(lost):
         say(f"warning: {lost}")

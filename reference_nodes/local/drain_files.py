@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -27,6 +28,10 @@ class DrainReport(NamedTuple):
         return f"the node stopped before {self.requests} request(s) and {self.sessions} session(s) of other nodes ended"
 
 
+def stranded_text(models: Sequence[str]) -> str:
+    return f"no other machine can serve {' or '.join(models)} until this one is back"
+
+
 def write_request(directory: Path, timeout_s: float) -> None:
     """Ask the node to drain, for at most ``timeout_s``. Raises OSError."""
     if timeout_s == inf:
@@ -43,10 +48,13 @@ def requested_timeout(directory: Path) -> float:
     return inf
 
 
-def write_report(directory: Path, report: DrainReport) -> None:
-    """Replace the report. If that fails, remove it, because an old one would be wrong."""
+def write_report(directory: Path, report: DrainReport, *stranded: str) -> None:
+    """Replace the report. If that fails, remove it, because an old one would be wrong.
+
+    :param stranded: the models that no other machine can serve.
+    """
     try:
-        replace_file(directory / REPORT, json.dumps({os.getpid(): report}).encode(), 0o644)
+        replace_file(directory / REPORT, json.dumps({os.getpid(): report, "stranded": stranded}).encode(), 0o644)
     except OSError:
         with suppress(OSError):
             (directory / REPORT).unlink()
@@ -58,3 +66,11 @@ def read_report(directory: Path, process: int) -> DrainReport | None:
         return DrainReport(*map(int, json.loads((directory / REPORT).read_bytes())[str(process)]))
     except (OSError, ValueError, KeyError, TypeError, OverflowError):
         return None
+
+
+def read_stranded(directory: Path) -> list[str]:
+    """Return the models that the latest report names."""
+    try:
+        return list(map(str, json.loads((directory / REPORT).read_bytes())["stranded"]))
+    except (OSError, ValueError, KeyError, TypeError):
+        return []

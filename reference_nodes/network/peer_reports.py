@@ -7,7 +7,7 @@ find each other and to decide which machine loads what.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from math import ceil, inf
 from typing import Any
@@ -16,8 +16,17 @@ import trio
 
 from dsdproto._private_models import is_engine
 from dsdproto.identity import node_id_text
-from dsdproto.registry import Feature, ModelState, Role
+from dsdproto.registry import MAX_PAYLOAD, Feature, ModelState, Role
 from dsdproto.wire.messages import MAX_MODELS, U32, KeepAlive, LocalModel, NodeReport, PeerReport
+from reference_nodes.cluster.model_names import variants_in
+from reference_nodes.cluster.model_settings import (
+    ModelSettings,
+    Table,
+    decode_table,
+    encode_table,
+    live_settings,
+    merge,
+)
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
@@ -43,6 +52,11 @@ class PeerReports:
         self._sent: dict[Link, tuple[PeerReport, float]] = {}
         self._wake, self._arrived = trio.Event(), trio.Event()
         self._keep_alive: dict[KeepAlive, float] = {}
+        self.settings: Table = {}
+        """the latest settings of model names that this node knows of (clause PL-20)"""
+        self.named_settings: Mapping[str, ModelSettings] = {}
+        """the same without stamps and removed names"""
+        self._encoded_settings: bytes | None = None
 
     def of(self, link: Link) -> PeerReport | None:
         """Return the latest report on a link, or None if one is still expected."""
@@ -77,10 +91,20 @@ class PeerReports:
         """Store a report that has passed :func:`dsdproto._placement.authorized`."""
         last = self._received.get(link, report)
         self._received[link] = replace(
-            report, addresses=report.addresses or last.addresses, load=report.load or last.load
+            report, addresses=report.addresses or last.addresses, load=report.load or last.load, settings=None
         )
+        if report.settings:
+            self.merge_settings(decode_table(report.settings))
         self._arrived.set()
         self._arrived = trio.Event()
+
+    def merge_settings(self, table: Table) -> None:
+        """Adopt the entries that are later than the known ones, and pass them on."""
+        if (merged := merge(self.settings, table)) != self.settings:
+            self._encoded_settings = encode_table(merged)
+            self.settings = decode_table(self._encoded_settings)
+            self.named_settings = live_settings(self.settings)
+            self.publish()
 
     async def wait_for_report(self) -> None:
         """Wait until any peer has sent a report."""
@@ -120,16 +144,21 @@ class PeerReports:
     def _send(self, links: Collection[Link]) -> float:
         """Send the report on the links where it has changed, and return the time of the next check."""
         now, first = trio.current_time(), replace(self._compose(), keep_alive=self.keep_alive())
-        # The load goes only into a link's first report. Later ones repeat the addresses only if they have changed.
-        again, full, brief = next_poll(RECHECK_S), replace(first, load=None), replace(first, load=None, addresses=None)
+        first = replace(first, settings=self._encoded_settings if first.node else None)
+        # The load goes only into a link's first report. Later ones repeat addresses and settings only after a change.
+        again, full = next_poll(RECHECK_S), replace(first, load=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}
         for link in links:
             last, not_before = self._sent.get(link, (None, -inf))
             if full != last and now < not_before:
                 again = min(again, not_before)
             elif full != last:
-                changes = brief if last and last.addresses == full.addresses else full
-                link.send(0, changes if last else first)
+                changes = full if last else first
+                if last and last.addresses == full.addresses:
+                    changes = replace(changes, addresses=None)
+                if (last and last.settings == full.settings) or not _takes_large_frames(link):
+                    changes = replace(changes, settings=None)
+                link.send(0, changes)
                 self._sent[link] = full, now + MIN_INTERVAL_S
         return again
 
@@ -158,9 +187,14 @@ def model_listing(
         "model": desired and desired.name,
         "served": list(served),
         "loadable": sorted(loadable),
+        "variants": variants_in(models, desired.name if desired else None),
         "loading": sorted({model.name for model in models if model.state == ModelState.LOADING}),
         "refused": {name: reason for name, reason in failed.items() if name not in loadable and name not in served},
     }
+
+
+def _takes_large_frames(link: Link) -> bool:
+    return link.peer is not None and link.peer.limits.max_payload >= MAX_PAYLOAD
 
 
 def _is_client(link: Link) -> bool:

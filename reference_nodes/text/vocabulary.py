@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
 from dsdpmodels.files._chat.segments import Content, Segment
 from dsdpmodels.files._generation_config import read_sampling
 from dsdpmodels.files._modelfile import read_modelfile
-from dsdpmodels.files._served_names import recall
+from dsdpmodels.files._served_names import has_tokenizer, recall
+from dsdpmodels.files._supplied_templates import supplied_template
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
+from dsdpmodels.files.ollama_models import PREFIX
 from dsdpmodels.files.tokens import Text, TooLong, text_of, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
+from reference_nodes.cluster.model_settings import ModelSettings
 from reference_nodes.errors import UsageError
 from reference_nodes.text.parsing import Dialect, dialect_of
 from reference_nodes.text.parsing.output_decoder import Stream
@@ -49,11 +53,36 @@ class Vocabulary:
             )
         self.name = self.files.name
         self.modelfile = read_modelfile(self.name)
+        self.sampling: Mapping[str, float] = {}
+        """What `dsdp set` has given the model. It overrides all other defaults."""
         self._text: Text | None = None
         if self.files.kind == "tm-1":
             self.name = TestModel.parse(f"tm-1:{self.files.options}".rstrip(":")).target.name
         else:
             self._text = text_of(self.files)
+
+    def customized(self, served: str, variant: str, settings: ModelSettings) -> Vocabulary:
+        """Return a copy with the Modelfile of ``variant`` and these settings, for the weights served as ``served``.
+
+        May download the Modelfile from a peer. Raises ModelError and BackendError.
+        """
+        other = Vocabulary.__new__(Vocabulary)
+        vars(other).update((key, value) for key, value in vars(self).items() if not hasattr(Vocabulary, key))
+        other.name, other.sampling = served, settings.sampling
+        if variant.startswith(PREFIX) and variant != self.name:
+            if not has_tokenizer(variant):
+                locate_text(variant, quiet, foreign=True)
+            other.modelfile = read_modelfile(variant)
+        template = settings.chat_template or supplied_template(variant)
+        has_other_format = template or other.modelfile.renderer != self.modelfile.renderer
+        if self._text is not None and (has_other_format or supplied_template(self.name)):
+            other._text = Text(self.files.directory, other.modelfile.renderer, template)
+        other.modelfile = replace(
+            other.modelfile,
+            system=other.modelfile.system if settings.system is None else settings.system,
+            lacks_chat_format=other.modelfile.lacks_chat_format and not template,
+        )
+        return other
 
     def encode(self, prompt: Prompt, most: int | None = None) -> list[int]:
         """Return a prompt's token IDs, with the chat template unless it is raw. ``most`` is the useful maximum.

@@ -107,3 +107,22 @@ async def test_admission_reserves_memory_for_the_full_context(fake, monkeypatch)
             assert list(pool.loaded()) == [model]
         with pytest.raises(ModelError, match="free memory"):
             await pool.embed(huge, ["text"], True)
+
+
+@in_trio
+async def test_embedding_models_and_targets_free_memory_for_each_other(fake, monkeypatch):
+    targets = ["older", "newer"]
+
+    async def evict_target():
+        return bool(targets.pop(0))
+
+    monkeypatch.setattr(embedding_pool.memory, "free_bytes", lambda: 0 if "older" in targets else 4 << 30)
+    fake.may_reply.set()
+    async with trio.open_nursery() as workers:
+        pool = EmbeddingPool(workers, Compute(), evict_target)
+        await pool.embed(A, ["text"], True)
+        assert targets == ["newer"]
+        await pool.release(3 << 30)
+        assert list(pool.loaded()) == [A]
+        await pool.release(5 << 30)
+        assert not pool.loaded()

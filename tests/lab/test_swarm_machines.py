@@ -16,10 +16,10 @@ INJECTED_BUGS = {
     "lost-layers-are-not-taken": (2, "answers"),  # The cluster must serve requests again after a failure.
     "everybody-has-room": (1, "room"),  # Assigned layers must fit in memory.
     "nobody-stands-by": (44, "second-copy"),  # The model must be replicated where possible.
-    "any-machine-may-die": (27, "survives"),  # A replicated session must survive failures.
+    "any-machine-may-die": (1, "survives"),  # A replicated session must survive failures.
     "plan-forgets-who-has-the-model": (51, "flap"),  # Placement must be stable.
     "one-measurement-is-believed": (130, "flap"),
-    "every-change-is-urgent": (66, "mid-answer"),  # Only a failure may interrupt a response.
+    "every-change-is-urgent": (27, "mid-answer"),  # Only a failure may interrupt a response.
     "default-creates-a-version": (15, "model"),  # The last successful choice of model must win.
     "only-the-requester-rolls-back": (43, "model"),
     "rollback-creates-a-version": (9, "model"),

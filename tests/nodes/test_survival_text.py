@@ -32,7 +32,7 @@ def node(name, roles=(Role.VOTER,), *, model=HUB_MODEL, target=None, fits=True, 
 
 def status(*nodes, model=HUB_MODEL):
     names = {id_text(each.hello.node_id): name for each, name in zip(nodes, "abc", strict=False)}
-    return survival(model, nodes, names.get)
+    return survival(model.model if model else "", model, nodes, names.get)
 
 
 def loss_of_a(found):

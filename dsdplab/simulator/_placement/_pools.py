@@ -181,7 +181,7 @@ class PoolScenario:
         self.wait(FAULT_S // 2)
         if loads != [len(each.loads) for each in self.members]:
             raise Violation("flap", "layers moved although nothing had happened")
-        plans = [plan(*each.state.machines()) for each in self.members if each.running]
+        plans = [plan(*each.state.machines(each.state.default)) for each in self.members if each.running]
         if any(each != plans[0] for each in plans):
             raise Violation("flap", f"the machines have different plans: {plans}")
         for each in self.members:

@@ -264,7 +264,9 @@ class Computer:
         before, failed = self.reported, bool(state.failures)
         actions = self.reconciler.handle(event, site.now)
         self.reported = replace(
-            state.machine(), id=self.name, holds=ALL_LAYERS if state.assigned_span == ALL else state.assigned_span
+            state.machines(state.default)[0][0],
+            id=self.name,
+            holds=ALL_LAYERS if state.default.assigned_span == ALL else state.default.assigned_span,
         )
         if state.model not in (None, MODEL):
             raise Violation(
@@ -318,7 +320,7 @@ class Computer:
                 whole = self.loading * ((span[1] - span[0]) / LAYERS or 1)
                 self.site.observer.loads(whole * (1 if self._stored else 3))
                 return whole if isinstance(request, e.Load) else 0.0 if self._stored else 2 * whole
-            case e.ProbeMemory() if self.state.capacity is None:
+            case e.ProbeMemory() if self.state.default.capacity is None:
                 return self.site.rng.uniform(1.0, PROBE_S)
             case e.Switch():
                 return self.site.observer.before_roles(self)

@@ -334,7 +334,8 @@ class PlacementScenario:
         """Check a Reconciler's decision to hold different layers."""
         name, holds = computer.name, computer.reported.holds
         self._note(
-            "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
+            "changes",
+            f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.default.urgent else ''}",
         )
         if computer.reported.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
             raise Violation(
@@ -377,7 +378,7 @@ class PlacementScenario:
 
     def interrupts(self, computer: Computer) -> None:
         """Check that only an outage makes a machine unload layers under a response, even if that would resume."""
-        if self._request and self._request.started and not computer.state.urgent:
+        if self._request and self._request.started and not computer.state.default.urgent:
             raise Violation("mid-answer", f"{computer.name} unloaded its model during a response")
 
     def before_roles(self, computer: Computer) -> float:

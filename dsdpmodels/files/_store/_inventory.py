@@ -199,7 +199,7 @@ def _describe(entry: _Entry) -> Iterator[Stored]:
         return
     manifest = entry.manifest
     ready = manifest.is_ready()
-    in_part = not ready and any(each.kind == "part_of" for each in entry.records)
+    in_part = not ready and any(x.kind == "part_of" and TEXT_OF not in read_metadata(x.path) for x in entry.records)
     if entry.listed or entry.records:
         paths = [*(each.path for each in entry.records), *entry.hub_files]
         if manifest.path and manifest.path.is_file():

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._builtin_models import PULLABLE
 from dsdpmodels.files._companion_names import HEAD, HEAD_FILE, Companion
 from dsdpmodels.files._gguf.conversion_cache import known_sha256
 from dsdpmodels.files._gguf.reader import parts_of
@@ -120,7 +121,8 @@ def served_name(model: str) -> str:
     path = Path(model.removesuffix(Q4))
     if not path.is_absolute():
         return model
-    return (Path(local_name(path)).name if path.is_dir() else path.stem) + Q4 * model.endswith(Q4)
+    is_built_in = path.stem.lower() in PULLABLE  # One name must not mean two models.
+    return (Path(local_name(path)).name if path.is_dir() or is_built_in else path.stem) + Q4 * model.endswith(Q4)
 
 
 def local_name(path: Path) -> str:

@@ -92,8 +92,10 @@ class PlacementController:
             if not me.ready and now < self.lost + GRACE:  # The holder is back in time, so cancel the download.
                 return Change(None, urgent=False)
         # A whole copy needs no agreement with other machines.
-        if awaited and self._outage and me.holds is None and assignment == Share((0, layers), Reason.STANDS_IN):
-            self._early = True
+        is_first = not self._holders and now >= self.lost + GRACE and all(each.room is not None for each in machines)
+        stands_in = self._outage and assignment is not None and assignment.reason is Reason.STANDS_IN
+        if awaited and me.holds is None and wanted == (0, layers) and (is_first or stands_in):
+            self._early = self._outage
             return Change(assignment, urgent=True)
         if wanted == me.holds or me.room is None or me.is_leaving:
             self._since, self.wanted, self.due = None, None, inf

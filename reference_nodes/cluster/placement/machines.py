@@ -52,6 +52,8 @@ class ModelCapacity:
     """number of layers that fit as a later pipeline stage"""
     pool: PoolFit | None = None
     """what it could contribute to a pool; None if it joins none"""
+    share: float = field(default=0.0, compare=False)
+    """the fraction of its memory that the whole model takes"""
 
     def takes(self, span: Span, layers: int) -> bool:
         """Return whether ``span`` fits, for a model with ``layers`` layers."""

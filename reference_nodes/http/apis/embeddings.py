@@ -1,4 +1,4 @@
-"""The embedding endpoints of the OpenAI and Ollama APIs. The node that gets a request computes it."""
+"""The embedding endpoints of the OpenAI and Ollama APIs. A node that lacks the model asks a peer."""
 
 from __future__ import annotations
 
@@ -20,6 +20,9 @@ from starlette.types import Receive, Scope, Send
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
+from dsdpmodels.files._model_name import ModelName
+from dsdproto.registry import MAX_EMBED_TEXTS
+from reference_nodes.cluster.model_settings import source_of
 from reference_nodes.http.base.asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http.base.errors import ApiError, invalid
 from reference_nodes.http.base.service import Service
@@ -31,9 +34,10 @@ from reference_nodes.http.parsers.retention import parse_duration
 from reference_nodes.http.parsers.unsupported import reject_unless_neutral
 from reference_nodes.http.parsers.unsupported_fields import EMBEDDING_FEATURES, LABELS
 from reference_nodes.text.models.catalogue import is_placeholder
+from reference_nodes.text.models.on_demand import gather_reports
 from reference_nodes.text.thread_pools import pool_for, run_in_pool
 
-MAX_TEXTS = 2048
+MAX_TEXTS = MAX_EMBED_TEXTS
 """Maximum texts per request, as at OpenAI."""
 SUGGESTED_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 
@@ -133,10 +137,12 @@ class _Handler(ErrorFormat):
         load_ns = 0
         result = Embeddings(np.empty((0, request.dimensions or 0)), 0, False)
         try:
-            if model not in pool.loaded() and (request.texts or request.keep_alive_s != 0):
-                await pool.embed(model, ["warm-up"], truncate=True)
+            if isinstance(model, EmbeddingModel) and model not in pool.loaded():
+                model = await self._load(model) if request.texts or request.keep_alive_s != 0 else model
                 load_ns = time.monotonic_ns() - start_ns
-            if request.texts:
+            if request.texts and isinstance(model, str):
+                result = await self._service.peer_embeddings.embed(model, request.texts, request.truncate)
+            elif request.texts and isinstance(model, EmbeddingModel):
                 result = await pool.embed(model, request.texts, request.truncate)
         except InputError as error:
             field = "prompt" if self._endpoint is Endpoint.OLLAMA_LEGACY else f"input[{error.index}]"
@@ -154,9 +160,11 @@ class _Handler(ErrorFormat):
         except ModelError as error:
             raise ApiError(503, str(error), param="model", code="model_unavailable") from error
         except (BackendError, OSError) as error:
-            raise ApiError(500, f"{model.name} failed: {error}", code="failed") from error
+            raise ApiError(500, f"{request.model} failed: {error}", code="failed") from error
         finally:
-            if request.keep_alive_s is not None:
+            if request.keep_alive_s is not None and isinstance(model, str):
+                self._service.node.reports.request_keep_alive(model, request.keep_alive_s)
+            elif request.keep_alive_s is not None and isinstance(model, EmbeddingModel):
                 pool.keep_alive(model.name, request.keep_alive_s)
         durations = {"total_duration": time.monotonic_ns() - start_ns, "load_duration": load_ns}
         content = await run_in_pool(
@@ -165,17 +173,32 @@ class _Handler(ErrorFormat):
         headers = {IGNORED.decode(): _ignored_header(request.ignored).decode()} if request.ignored else None
         return Response(content, headers=headers, media_type="application/json")
 
-    async def _find(self, name: str) -> EmbeddingModel:
-        if model := await self._service.embeddings.find(name):
+    async def _load(self, model: EmbeddingModel) -> EmbeddingModel | str:
+        """Load a model and return it. If it lacks memory or its engine here, return the name of a peer's copy."""
+        try:
+            await self._service.embeddings.embed(model, ["warm-up"], truncate=True)
+        except ModelError:
+            if model.name not in self._service.peer_embeddings.models():
+                raise
+            return model.name
+        return model
+
+    async def _find(self, name: str) -> EmbeddingModel | str:
+        """Return this machine's model, or the name of a peer's."""
+        service = self._service
+        await gather_reports(service.node)
+        source = source_of(ModelName.parse(name), service.node.reports.named_settings) or name
+        if model := await service.embeddings.find(source) or service.peer_embeddings.find(source):
             return model
-        usable = [each for each in await trio.to_thread.run_sync(stored_models) if not each.refusal]
+        usable: dict[str, EmbeddingModel | str] = {each: each for each in service.peer_embeddings.models()}
+        usable |= {each.name: each for each in await trio.to_thread.run_sync(stored_models) if not each.refusal}
         if is_placeholder(name) and len(usable) == 1:
-            return usable[0]
-        names = ", ".join(repr(each.name) for each in usable)
-        advice = f"Available: {names}." if names else f"To get one, run `dsdp pull {SUGGESTED_MODEL}` there."
-        if not is_placeholder(name) and (await self._service.catalogue.resolve(name)).name:
-            raise invalid("model", f"is not an embedding model on this machine. {advice}", "unsupported_value")
-        text = f"This machine has no single embedding model named {name!r}. {advice}"
+            return usable.popitem()[1]
+        names = ", ".join(map(repr, usable))
+        advice = f"Available: {names}." if names else f"To get one, run `dsdp pull {SUGGESTED_MODEL}`."
+        if not is_placeholder(name) and (await service.catalogue.resolve(name)).name:
+            raise invalid("model", f"is not an embedding model. {advice}", "unsupported_value")
+        text = f"The cluster has no single embedding model named {name!r}. {advice}"
         raise ApiError(404, text, param="model", code="model_not_found")
 
     def _serialize(self, request: EmbeddingRequest, result: Embeddings, durations: dict[str, int]) -> bytes:

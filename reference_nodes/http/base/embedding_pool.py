@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from math import inf
@@ -52,9 +52,15 @@ class _Worker:
 
 
 class EmbeddingPool:
-    """The embedding models that one node has loaded. Their processes end with `nursery`."""
+    """The embedding models that one node has loaded. Their processes end with `nursery`.
 
-    def __init__(self, nursery: trio.Nursery, compute: Compute) -> None:
+    :param evict_target: unloads one idle chat model, and returns whether there was one.
+    """
+
+    def __init__(
+        self, nursery: trio.Nursery, compute: Compute, evict_target: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
+        self._evict_target = evict_target
         self._nursery = nursery
         self._compute = compute
         self._workers: dict[EmbeddingModel, _Worker] = {}
@@ -81,6 +87,11 @@ class EmbeddingPool:
         """Unload a model after `seconds` without a request. Does nothing if it is not loaded."""
         self._timers.restart(name, seconds, trio.current_time())
         self._schedule()
+
+    async def release(self, needed: float) -> None:
+        """Unload idle models until this many bytes are free."""
+        while memory.free_bytes() < needed and (idle := [x for x in self._workers.values() if not x.num_requests]):
+            await self._evict(min(idle, key=lambda each: each.expiry.deadline))
 
     async def follow_keep_alive(self, reports: PeerReports) -> None:
         """Apply the keep-alive requests of peers, such as ``dsdp stop MODEL``, until cancelled."""
@@ -149,6 +160,8 @@ class EmbeddingPool:
         needed = model.memory_bytes
         while len(self._workers) >= MAX_LOADED or memory.free_bytes() < needed + self._reserved_bytes():
             if not self._workers:
+                if self._evict_target and await self._evict_target():
+                    continue
                 raise ModelError(f"{model.name} needs {size_text(needed)} of free memory; unload another model")
             await self._evict(min(self._workers.values(), key=lambda each: (each.num_requests, each.expiry.deadline)))
 

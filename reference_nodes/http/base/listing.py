@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
@@ -15,9 +15,11 @@ import trio
 from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.embedding import EmbeddingModel, stored_models
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._store import served_name
 from dsdpmodels.files.models_store import Q4, locate
 from dsdpmodels.files.models_store import meant as match_model_name
+from reference_nodes.cluster.model_settings import source_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.base.service import Service
@@ -38,6 +40,12 @@ class ListedModel:
     """Its tokenizer and context length. None if it is not loaded and this node has not read its tokenizer."""
     loaded: bool
     embedding: EmbeddingModel | None = None
+    is_peer_embedding: bool = False
+    """Whether it is an embedding model that only other machines have."""
+
+    @property
+    def is_embedding(self) -> bool:
+        return self.embedding is not None or self.is_peer_embedding
 
     @property
     def max_context(self) -> int:
@@ -66,11 +74,16 @@ async def list_targets(service: Service) -> list[ListedModel]:
 
 
 async def all_models(service: Service) -> list[ListedModel]:
-    """Return :func:`list_targets`, then this machine's embedding models. ``dsdp serve`` lists only loaded ones."""
+    """Return :func:`list_targets`, then the embedding models. ``dsdp serve`` lists only loaded ones."""
     loaded = service.embeddings.loaded()
     stored = [] if service.node.upkeep is None else await trio.to_thread.run_sync(stored_models)
     stored = [each for each in stored if not each.refusal]
     embedding = {each.name: ListedModel(each.name, None, each in loaded, each) for each in (*stored, *loaded)}
+    for name in service.peer_embeddings.models():
+        embedding.setdefault(name, ListedModel(name, None, False, is_peer_embedding=True))
+    for alias, each in service.node.reports.named_settings.items():
+        if source := ModelName.parse(each.source or "").select(embedding):
+            embedding[alias] = replace(embedding[source], name=alias, loaded=False)
     return [*await list_targets(service), *embedding.values()]
 
 
@@ -80,10 +93,15 @@ async def describe_model(service: Service, name: str | None) -> ListedModel:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
         decision = await service.catalogue.resolve(name)
-        if isinstance(decision, Load) and not lacks_tokenizer(service.node, decision.name):
-            return ListedModel(decision.name, await run_in_pool(Pool.LONG, partial(_from_disk, decision.name)), False)
-        if name and (model := await service.embeddings.find(name)):
+        if isinstance(decision, Load) and not lacks_tokenizer(service.node, decision.names[0]):
+            stored = await run_in_pool(Pool.LONG, partial(_from_disk, decision.names[0]))
+            stored = stored and await service.catalogue.with_settings(stored, decision.names)
+            return ListedModel(decision.names[-1], stored, False)
+        source = name and (source_of(ModelName.parse(name), service.node.reports.named_settings) or name)
+        if source and (model := await service.embeddings.find(source)):
             return ListedModel(model.name, None, model in service.embeddings.loaded(), model)
+        if source and (remote := service.peer_embeddings.find(source)):
+            return ListedModel(remote, None, False, is_peer_embedding=True)
         raise
     return ListedModel(target.name, target, is_loaded(service, target))
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
+from functools import partial
 
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.embedding_pool import EmbeddingPool
 from reference_nodes.http.base.metrics import Metrics
 from reference_nodes.http.base.options import HttpOptions
+from reference_nodes.http.base.peer_embeddings import PeerEmbeddings
 from reference_nodes.running import Node
 from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.on_demand import unload_idle_model
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +30,9 @@ class Service:
     cache_secret: bytes | None = field(default=None, repr=False)
     """What its cache domains derive from, if it has an API key."""
     embeddings: EmbeddingPool = field(init=False)
+    peer_embeddings: PeerEmbeddings = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "embeddings", EmbeddingPool(self.node.nursery, self.node.config.compute))
+        pool = EmbeddingPool(self.node.nursery, self.node.config.compute, partial(unload_idle_model, self.node))
+        object.__setattr__(self, "embeddings", pool)
+        object.__setattr__(self, "peer_embeddings", PeerEmbeddings(self.node, self.embeddings))

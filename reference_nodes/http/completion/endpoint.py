@@ -131,7 +131,8 @@ class GenerationEndpoint:
 
     async def _model_name(self, name: str | None) -> str:
         """Return the name under which a requested model will be served, without waiting for it to load."""
-        return (await self._service.catalogue.resolve(name)).name or name or ""
+        decision = await self._service.catalogue.resolve(name)
+        return decision.names[-1] if decision.names else decision.name or name or ""
 
     async def _load(self, body: SpooledBody, sender: Sender) -> None:
         """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""

@@ -72,6 +72,7 @@ def status_view(overview: Overview) -> dict[str, Any]:
         "headline": headline,
         "problems": problems,
         "missing": missing,
+        "models": overview.models(),
         "pool": overview.pool(),
         "survival": overview.survival(),
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -15,7 +15,7 @@ from cryptography import x509
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto._weights import FILLER_DIGEST, is_weight_file, may_fetch_weights
 from dsdproto.errors import PeerError
-from dsdproto.registry import CHUNK_BYTES, ErrorCode
+from dsdproto.registry import CHUNK_BYTES, ErrorCode, Role
 from dsdproto.wire import messages as m
 from reference_nodes.network.log_once import LogOnce
 from reference_nodes.network.transport import Opened
@@ -66,6 +66,8 @@ class WeightsServer:
         """returns whether the cluster is generating a response"""
         self.encode: Callable[[MessageStream, Opened, m.EncodeRequest], Awaitable[None]] | None = None
         """responds to a request to encode an image"""
+        self.embed: Callable[[MessageStream, Collection[Role] | None, m.EmbedRequest], Awaitable[None]] | None = None
+        """responds to a request for embeddings, from a peer with these certified roles"""
         self.endpoints: Callable[[], tuple[m.Endpoint, ...]] = tuple
         """returns where this node listens"""
         self._busy = False
@@ -104,13 +106,16 @@ class WeightsServer:
         if sum(each.node_id == opened.node_id for each in self._connected.values()) > MAX_CONNECTIONS_PER_PEER:
             raise PeerError(ErrorCode.OVERLOADED, "WT-2", "too many connections from this node")
         grant = _Grant()
-        encoding = (m.EncodeRequest,) if self.encode else ()
+        offered = [kind for kind, serve in ((m.EncodeRequest, self.encode), (m.EmbedRequest, self.embed)) if serve]
         while True:
-            request = await stream.receive(m.ManifestRequest, m.RangeRequest, m.Error, *encoding)
+            request = await stream.receive(m.ManifestRequest, m.RangeRequest, m.Error, *offered)
             if isinstance(request, m.Error) or is_revoked(certificate):
                 return
             if isinstance(request, m.EncodeRequest) and self.encode is not None:
                 await self.encode(stream, opened, request)
+                continue
+            if isinstance(request, m.EmbedRequest) and self.embed is not None:
+                await self.embed(stream, certified_roles(certificate), request)
                 continue
             self._busy = self.is_busy()
             if isinstance(request, m.ManifestRequest):

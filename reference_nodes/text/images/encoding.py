@@ -55,7 +55,7 @@ def image_pool(node: Node) -> ImagePool:
 
 def _verifiers_refuse(node: Node, target: Target) -> bool:
     """Return whether no verifier reads images (clause IM-2). If this node sees none, the leader decides."""
-    offers = [offer for offer in announced_targets(node) if offer.name == target.name]
+    offers = [offer for offer in announced_targets(node) if offer.name == target.served_name]
     return bool(offers) and not any(offer.image_hidden for offer in offers)
 
 
@@ -65,7 +65,7 @@ def reads_images(node: Node, target: Target) -> bool:
         return False
     state = image_support(target.vocabulary.files).state
     if state == "missing_extra":
-        return bool(encoding_peers(node, target.name))
+        return bool(encoding_peers(node, target.served_name))
     return state in ("ready", "not_downloaded")
 
 
@@ -101,7 +101,7 @@ async def plan_images(node: Node, target: Target, request: Request) -> Request:
             unsupported = f"{target.name} cannot read images here"
             attachment.problem = unsupported if error.code == UNSUPPORTED else error.text.rstrip(".")
     # `dsdp run` leaves the length check to the leader, so its target has no limit.
-    contexts = [offer.max_context for offer in announced_targets(node) if offer.name == target.name]
+    contexts = [offer.max_context for offer in announced_targets(node) if offer.name == target.served_name]
     target = replace(target, max_context=min(target.max_context, max(contexts, default=target.max_context)))
     return await run_in_pool(pool_for(size_of_request(request)), partial(apply_plan, target, request, attachments))
 

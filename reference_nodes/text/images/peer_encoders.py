@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
@@ -16,9 +15,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire import messages as m
 from reference_nodes.cluster.availability import Need
 from reference_nodes.local.terminal_output import plain
-from reference_nodes.network import tls
 from reference_nodes.network.link import Link
-from reference_nodes.network.weights.client import connect
 from reference_nodes.network.weights.stream import MessageStream
 from reference_nodes.recovery.loop import Recovery
 from reference_nodes.request_error import RequestError
@@ -26,6 +23,7 @@ from reference_nodes.running import Node
 from reference_nodes.text.image_input import PromptImage
 from reference_nodes.text.images.messages import DETAILS, check_rows, check_tiles, read_outline
 from reference_nodes.text.models.peer_access import addresses_of
+from reference_nodes.text.models.peer_requests import ask_peer
 from reference_nodes.text.models.reload import reload_model
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -33,8 +31,6 @@ log = logging.getLogger("dsdp.images")
 
 MAX_CONCURRENT = 3
 """For layouts, and again for rows. Together they stay below a peer's limit of connections."""
-ENCODE_TIMEOUT_S = 900.0
-POLL_INTERVAL_S = 0.2
 RELINK_TIMEOUT_S = 10.0
 """Seconds for a lost encoder to come back. It may be this machine that was asleep."""
 
@@ -102,8 +98,7 @@ class PeerEncoders:
             while result is None and (link := self._next(vocabulary, tried)):
                 tried.append(link)
                 try:
-                    with self._while_linked(link):
-                        result = await self._ask(link, vocabulary, data, detail)
+                    result = await ask_peer(self._node, link, lambda x: _exchange(x, vocabulary, data, detail))
                 except SourceFailed as error:
                     failure = plain(str(error)) or "it failed"
                     log.info("%s did not encode an image: %s", link.address, failure)
@@ -125,38 +120,6 @@ class PeerEncoders:
             text = f"The machine that encodes images is not available: {failure.rstrip('.')}. Try again."
             raise RequestError(text, code="overloaded", retry=5)
         return None
-
-    @contextmanager
-    def _while_linked(self, link: Link) -> Iterator[None]:
-        """Raise SourceFailed on timeout, or when the link ends. Its heartbeats notice a frozen peer much sooner."""
-
-        async def watch() -> None:
-            while link.up and not scope.cancel_called:
-                await trio.sleep(POLL_INTERVAL_S)
-            scope.cancel()
-
-        with trio.move_on_after(ENCODE_TIMEOUT_S) as scope:
-            self._node.nursery.start_soon(watch)
-            try:
-                yield
-            finally:
-                scope.cancel()
-        if scope.cancelled_caught:
-            raise SourceFailed(link.reason or "it timed out")
-
-    async def _ask(self, link: Link, vocabulary: Vocabulary, data: bytes, detail: Detail | None) -> _Result | None:
-        """Try each address until the peer is reached. Raises SourceFailed and ImageError."""
-        assert self._node.identity is not None
-        reached = False
-        for address in addresses_of(self._node, link):
-            try:
-                async with connect(self._node.identity, address) as (connection, stream):
-                    if reached := tls.peer_node_id(connection) == link.peer_id:
-                        return await _exchange(stream, vocabulary, data, detail)
-            except SourceFailed:
-                if reached:
-                    raise
-        raise SourceFailed("it cannot be reached")
 
 
 async def _exchange(

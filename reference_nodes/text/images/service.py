@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from itertools import count
 
 import trio
 
@@ -13,7 +12,6 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire import messages as m
 from reference_nodes.callers.caller import Caller, current_caller
-from reference_nodes.errors import first_fault
 from reference_nodes.network.transport import Opened
 from reference_nodes.network.weights.stream import MessageStream
 from reference_nodes.request_error import RequestError
@@ -23,11 +21,10 @@ from reference_nodes.text.images.encoding import image_pool
 from reference_nodes.text.images.messages import DETAILS, to_message
 from reference_nodes.text.images.pool import MAX_QUEUED
 from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.peer_requests import while_pinging
 from reference_nodes.trust.limits import certified_roles
 
 log = logging.getLogger("dsdp.images")
-
-PING_INTERVAL_S = 10.0
 
 
 def serve_encoding(node: Node, catalogue: Catalogue | None = None) -> None:
@@ -49,14 +46,7 @@ class _EncodingService:
             async with self._slots:
                 await stream.send(m.Ping(sequence=0))
                 file = ImageFile(await stream.receive_bytes(request.size), "image", DETAILS[request.detail or 0])
-                done = trio.Event()
-                try:
-                    async with trio.open_nursery() as nursery:
-                        nursery.start_soon(_ping_until, stream, done)
-                        result = await self._encode(request, file, opened.node_id)
-                        done.set()
-                except ExceptionGroup as group:
-                    raise first_fault(group) from None
+                result = await while_pinging(stream, lambda: self._encode(request, file, opened.node_id))
                 message = to_message(result)
                 await stream.send(message)
                 for tile in message.images:
@@ -93,13 +83,6 @@ class _EncodingService:
                 raise _no_encoder() from error
             log.warning("cannot encode an image for a peer: %s", error)  # The message may have local paths.
             raise PeerError(ErrorCode.COMPUTE_FAILED, "EN-2", "its encoder failed; see its log") from error
-
-
-async def _ping_until(stream: MessageStream, done: trio.Event) -> None:
-    for sequence in count(1):
-        with trio.move_on_after(PING_INTERVAL_S):
-            return await done.wait()
-        await stream.send(m.Ping(sequence=sequence))
 
 
 def _no_encoder() -> PeerError:

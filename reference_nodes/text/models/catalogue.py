@@ -19,13 +19,16 @@ from dsdpmodels.files._served_names import alias
 from dsdpmodels.files._store import canonical_name
 from dsdpmodels.files.models_store import Q4, ModelError
 from dsdproto.policy._bounds import forget_departed
+from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cluster.diagnosis import tokenizer_advice
+from reference_nodes.cluster.model_settings import ModelSettings, settings_for
 from reference_nodes.errors import UsageError
 from reference_nodes.request_error import RequestError
 from reference_nodes.running import Node
 from reference_nodes.text.models.on_demand import (
+    UNREPORTED_TIMEOUT_S,
     announced_targets,
     cluster_model,
     cluster_models,
@@ -68,6 +71,12 @@ class Target:
     """Whether a connected verifier announces it. If not, a leader may still know such a verifier."""
     engine: str | None = None
     """The grammar engine that most of its verifiers have (clause S-PAR-3); None if none is known."""
+    weights_of: str | None = None
+    """The name under which its weights are served, if that is another one."""
+
+    @property
+    def served_name(self) -> str:
+        return self.weights_of or self.name
 
 
 def engine_of(offers: Iterable[ModelOffer], name: str) -> str | None:
@@ -91,8 +100,10 @@ class Catalogue:
         self._files: bytes | None = None
         """Digest of the cluster's model when this node last had it loaded."""
         self._lookup_lock = trio.Lock()
-        self._seen: dict[str, None] = {}
-        """Names of targets that are announced, or were recently."""
+        self._seen: dict[str, set[bytes]] = {}
+        """The targets that are announced, or were recently, each with the nodes that announced it last."""
+        self._customized: dict[tuple[str, ...], tuple[Vocabulary, ModelSettings, Vocabulary]] = {}
+        """By :attr:`Serve.names`: a tokenizer, the names' settings, and the tokenizer with those."""
 
     async def name(self, models: Iterable[str]) -> None:
         """Load the tokenizers of local models, given as names or paths that ``locate`` accepts.
@@ -112,7 +123,8 @@ class Catalogue:
         for offer in announced_targets(self._node):
             other = found.get(offer.name)
             found[offer.name] = offer if other is None or offer.max_context > other.max_context else other
-        self._seen.update(dict.fromkeys(found))
+        hellos = [self._node.hello, *(link.peer for link in self._node.links_to(Role.VERIFIER) if link.peer)]
+        self._seen |= {name: {x.node_id for x in hellos if any(y.name == name for y in x.models)} for name in found}
         announced = set(map(_key, announced_targets(self._node)))
         forget_departed(self._seen, found)
         forget_departed(self._missing, announced)
@@ -156,7 +168,9 @@ class Catalogue:
         cluster = cluster_models(self._node)
         stored = [name for name in cluster.stored if not lacks_tokenizer(self._node, name)]
         listed = [*cluster.served, *filter(None, [cluster.default])]
-        return [name for name in distinct(stored, preferred=listed) if name not in cluster.served]
+        names = [name for name in distinct(stored, preferred=listed) if name not in cluster.served]
+        sources = {name: ModelName.parse(each.source) for name, each in cluster.settings.items() if each.source}
+        return names + [alias for alias, source in sources.items() if source.select([*listed, *names])]
 
     def chosen(self) -> str | None:
         """Return the locally configured model that the cluster has, or None unless there is exactly one."""
@@ -183,7 +197,7 @@ class Catalogue:
             fallback = usable[0] if len(usable) == 1 else None
         if load:
             return await wait_for_model(self._node, wanted, partial(self._cluster, fallback))
-        await gather_reports(self._node, wanted)
+        await gather_reports(self._node)
         return resolve(wanted, replace(self._cluster(fallback), starting=False, expected=()))
 
     def _cluster(self, fallback: str | None) -> ClusterModels:
@@ -191,7 +205,19 @@ class Catalogue:
         assumed = self._unannounced()
         if self._node.config.host is None:  # A client-only node cannot see a leader's verifiers, so the leader decides.
             assumed = list(self._configured)
-        return replace(cluster_models(self._node), assumed=assumed, seen=list(self._seen), fallback=fallback)
+        cluster = cluster_models(self._node)
+        if self._node.upkeep:  # A model that every machine of `dsdp up` has stopped reporting has been removed.
+            self._forget_removed(cluster)
+        return replace(cluster, assumed=assumed, seen=list(self._seen), fallback=fallback)
+
+    def _forget_removed(self, cluster: ClusterModels) -> None:
+        since = trio.current_time() - UNREPORTED_TIMEOUT_S  # A restarted machine may still be scanning its disk.
+        reports = {link.peer_id: self._node.reports.of(link) for link in self._node.links_to() if link.since < since}
+        linked = {node for node, report in reports.items() if report and report.node}
+        reported = cluster.reported()
+        for name, nodes in list(self._seen.items()):
+            if name not in reported and nodes <= {self._node.node_id, *linked}:
+                del self._seen[name]
 
     async def served_name(self, name: str | None) -> str | None:
         """Return the served name for any spelling or listed path of a model, or else ``name``."""
@@ -206,17 +232,38 @@ class Catalogue:
         if not (load and isinstance(decision, Refuse)):
             for target in await self.all():
                 if target.name == decision.name:
-                    return target
+                    return await self.with_settings(target, decision.names)
         if isinstance(decision, Refuse):
             raise decision.error()
         name = decision.name
         if offer := self.offers().get(name):
+            # The weights may be served under a private name, whose tokenizer this machine cannot get.
+            if decision.names[0] != name and (own := await self._vocabulary(replace(offer, name=decision.names[0]))):
+                target = Target(name, own, offer.max_context, True, engine_of(announced_targets(self._node), name))
+                return await self.with_settings(target, decision.names)
             why, _ = self._missing.get(_key(offer), ("give the path to its files with --model", 0.0))
             text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
             raise RequestError(text, code="no_tokenizer")
         if isinstance(decision, Serve) and name in self._configured:
-            return Target(name, self._configured[name], UNKNOWN_CONTEXT, True)
+            return await self.with_settings(Target(name, self._configured[name], UNKNOWN_CONTEXT, True), decision.names)
         raise Refuse(name, UNAVAILABLE, f"The model {name!r} is not loaded right now.").error()
+
+    async def with_settings(self, target: Target, names: tuple[str, ...]) -> Target:
+        """Return a target as the :attr:`Serve.names` of a request define it. Raises :class:`RequestError`."""
+        settings = settings_for(names, self._node.reports.named_settings)
+        if names in ((), (target.name,)) and settings == ModelSettings():
+            return target
+        if (known := self._customized.get(names)) is None or known[:2] != (target.vocabulary, settings):
+            customize = partial(target.vocabulary.customized, target.name, names[0], settings)
+            try:
+                with download_from_peers(self._node):
+                    known = target.vocabulary, settings, await trio.to_thread.run_sync(customize)
+            except (ModelError, BackendError) as error:
+                raise RequestError(f"{names[-1]!r} cannot be used here: {error}", code="no_tokenizer") from error
+            self._customized[names] = known
+            forget_departed(self._customized, [names], MAX_IDLE_TOKENIZERS)
+        context = min(target.max_context, settings.max_context or target.max_context)
+        return replace(target, name=names[-1], vocabulary=known[2], max_context=context, weights_of=target.name)
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
         """Return an offer's tokenizer, preferring locally configured files to a lookup by name.

@@ -14,8 +14,10 @@ from dsdpmodels.files._served_names import has_tokenizer
 from dsdproto._private_models import public_targets
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import Hello, LocalModel, ModelOffer
+from reference_nodes.cluster.model_reports import record_of
 from reference_nodes.cluster.status_view import StatusView
 from reference_nodes.display.names import name_of_id
+from reference_nodes.network.own_report import head_report
 from reference_nodes.network.peer_reports import model_listing
 from reference_nodes.recovery.loop import has_standby
 from reference_nodes.recovery.neighbours import link_to_neighbours
@@ -60,12 +62,14 @@ def cluster_models(node: Node) -> ClusterModels:
         diagnosis=listing.get("trouble"),
         starting=node.is_starting(),
         silent_leader=silent[0].address if silent else None,
+        variants=listing.get("variants", {}),
+        settings=node.reports.named_settings,
     )
 
 
-async def gather_reports(node: Node, name: ModelName | None = None) -> None:
-    """Wait for outstanding reports, unless a controller collects them or ``name`` is served in that very spelling."""
-    if node.upkeep is None and not (name and any(offer.name == name.text for offer in announced_targets(node))):
+async def gather_reports(node: Node) -> None:
+    """Wait for outstanding reports, unless a controller collects them. Even a served name may have settings."""
+    if node.upkeep is None:
         await node.reports.gather()
 
 
@@ -88,10 +92,27 @@ def reported_models(node: Node) -> list[LocalModel]:
     return [model for member in members if member for model in member.models]
 
 
+def download_progress(node: Node, name: str) -> int | None:
+    """Return the thousandths of a model that the machines which download it have on average, or None."""
+    members = [node.placement, *(peer.report.node for peer in node.reports.peers() if peer.report)]
+    records = [record_of(member, name) for member in members if member]
+    parts = [each.downloaded for each in records if each and each.downloaded is not None]
+    return sum(parts) // len(parts) if parts else None
+
+
 def not_draining(node: Node, offered: Collection[str]) -> set[str]:
-    """Return the ``offered`` models that are not being unloaded (clause PL-11) or moved to another machine (PL-14)."""
+    """Return the ``offered`` models that are complete, and not being unloaded (clause PL-11) or moved (PL-14)."""
     unloading = {model.name for model in reported_models(node) if model.state == ModelState.DRAINING}
-    return set(offered) - unloading - _moving(node)
+    return set(offered) - unloading - _moving(node) - _incomplete(node)
+
+
+def _incomplete(node: Node) -> set[str]:
+    """Return the split models that only members offer whose stages have gone. A request has them placed again."""
+    heads = [(node.hello, node.placement and head_report(node.verifiers))]
+    heads += [(x.hello, x.report.head if x.report and x.report.node else None) for x in node.reports.peers()]
+    lacking = [(hello, {head.model} if head and not head.complete else set()) for hello, head in heads]
+    usable = {name for hello, names in lacking for name in _targets(hello) - names}
+    return {name for _, names in lacking for name in names} - usable
 
 
 def _moving(node: Node) -> set[str]:
@@ -135,22 +156,32 @@ async def unload(node: Node, name: str) -> bool:
     return False
 
 
+async def unload_idle_model(node: Node) -> bool:
+    """Unload the idle on-demand model of this machine that would expire first. Return whether one was unloaded."""
+    models = node.placement.models if node.placement else ()
+    idle = [(each.expires, each.name) for each in models if each.expires and each.state == ModelState.LOADED]
+    return bool(idle) and await unload(node, min(idle)[1])
+
+
 async def wait_for_model(
     node: Node, name: ModelName | None, view: Callable[[], ClusterModels], say: Callable[[str], None] | None = None
 ) -> Serve | Refuse:
-    """Carry out the resolver's decisions until the model is served or refused. A request starts no download.
+    """Carry out the resolver's decisions until the model is served or refused. The time limit restarts whenever a
+    download of the model advances.
 
     :param view: returns the current :func:`cluster_models`, with whatever else the caller knows.
-    :param say: called with one line when a load begins.
+    :param say: called with a line when a load begins, and for each tenth of a download.
     """
     start = last_reported = trio.current_time()
     requested: list[str] = []
+    downloaded: int | None = None
+    shown = -1
     try:
-        await gather_reports(node, name)
+        await gather_reports(node)
         if node.config.host is None and not node.upkeep and not isinstance(resolve(name, cluster_models(node)), Serve):
             await link_to_neighbours(node)  # The model may be on a machine that neither leads nor votes.
         while True:
-            await gather_reports(node, name)
+            await gather_reports(node)
             cluster = view()
             now = trio.current_time()
             is_overdue = now > last_reported + UNREPORTED_TIMEOUT_S
@@ -162,7 +193,12 @@ async def wait_for_model(
                 return Refuse(decision.name, UNAVAILABLE, f"{text}; see `dsdp status` for its progress.")
             if isinstance(decision, Load):
                 last_reported = now
-                name = ModelName.parse(decision.name)  # The request keeps its model if the default changes.
+                name = name or ModelName.parse(decision.name)  # The request keeps its model if the default changes.
+                if (progress := download_progress(node, decision.name)) not in (None, downloaded):
+                    start, downloaded = now, progress
+                    if say and progress and progress // 100 != shown:
+                        shown = progress // 100
+                        say(f"downloading {decision.name} from another machine: {progress // 10} %")
                 if decision.name not in requested:
                     requested.append(decision.name)
                     node.asks.append(decision.name)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsdpmodels.files._model_name import ModelName, distinct
+from reference_nodes.cluster.model_settings import ModelSettings, alias_in
 from reference_nodes.request_error import RequestError
 
 NOT_FOUND = "model_not_found"
@@ -41,6 +42,11 @@ class ClusterModels:
     silent_leader: str | None = None
     """The address of a leader that has not reported yet, if this node depends on its report."""
 
+    variants: Mapping[str, str] = field(default_factory=dict)
+    """For a model whose weights are served under another name, that name."""
+    settings: Mapping[str, ModelSettings] = field(default_factory=dict)
+    """What `dsdp set` has given each name, including aliases."""
+
     def reported(self) -> list[str]:
         """Return every model that some machine has. A loaded spelling wins, so that no model is loaded twice."""
         groups = self.served, self.loading, self.stored, self.failed
@@ -52,6 +58,8 @@ class Serve:
     """Open a session with this model."""
 
     name: str
+    names: tuple[str, ...] = field(default=(), compare=False)
+    """The requested model, which may share the weights of ``name``, and then the alias that was used, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,7 @@ class Load:
     """Ask the cluster to load this model, and resolve again."""
 
     name: str
+    names: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +75,7 @@ class Wait:
     """Resolve again when more machines have reported."""
 
     name: str
+    names: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +86,7 @@ class Refuse:
     code: str
     text: str
     absent: bool = False
+    names: tuple[str, ...] = field(default=(), compare=False)
 
     def error(self) -> RequestError:
         retry = RETRY_AFTER_S if self.code == UNAVAILABLE else None
@@ -90,6 +101,13 @@ def resolve(requested: ModelName | None, cluster: ClusterModels) -> Decision:
 
     What a name means does not depend on which models are loaded, and no other model ever answers for it.
     """
+    if requested is None or (alias := alias_in(requested, cluster.settings)) is None:
+        return _resolve(requested, cluster)
+    decision = _resolve(ModelName.parse(cluster.settings[alias].source or ""), cluster)
+    return replace(decision, names=(*decision.names, alias)) if decision.names else decision
+
+
+def _resolve(requested: ModelName | None, cluster: ClusterModels) -> Decision:
     # Without the leader's report, the fallback could be the model from before a model change.
     default = cluster.default or (None if cluster.silent_leader else cluster.fallback)
     wanted = requested or (ModelName.parse(default) if default else None)
@@ -97,6 +115,14 @@ def resolve(requested: ModelName | None, cluster: ClusterModels) -> Decision:
     if wanted and len(found) > 1:
         return Refuse(None, NOT_FOUND, f"{wanted.text!r} matches several models. Choose one of {_listed(found)}.")
     name = found[0] if found else None
+    if name is not None and name not in cluster.served:
+        name = cluster.variants.get(name, name)
+    return replace(_decide(name, wanted, requested, default, cluster), names=tuple(found))
+
+
+def _decide(
+    name: str | None, wanted: ModelName | None, requested: ModelName | None, default: str | None, cluster: ClusterModels
+) -> Decision:
     if name is not None:
         if name in cluster.served and name not in cluster.draining:
             return Serve(name)

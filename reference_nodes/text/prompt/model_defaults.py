@@ -1,10 +1,11 @@
 """Fill in the settings that a request omits. For each setting, the first of these wins:
 
 1. The request.
-2. The node's options, over HTTP.
-3. The model's Modelfile.
-4. The publisher's recommendation: in interactive chats, and over HTTP if there is no seed.
-5. The default of the API or command, which the parsed request already has.
+2. The name's settings from `dsdp set`.
+3. The node's options, over HTTP.
+4. The model's Modelfile.
+5. The publisher's recommendation: in interactive chats, and over HTTP if there is no seed.
+6. The default of the API or command, which the parsed request already has.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def default_values(
     """
     recommended = vocabulary.recommended_sampling if node.recommended and not seeded else {}
     usable = {name: value for name, value in recommended.items() if extended or name not in PENALTIES}
-    return {**usable, **vocabulary.modelfile.parameters, **node.sampling}
+    return {**usable, **vocabulary.modelfile.parameters, **node.sampling, **vocabulary.sampling}
 
 
 def ui_sampling(vocabulary: Vocabulary | None, node: NodeDefaults = NO_NODE_DEFAULTS) -> dict[str, float]:

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from reference_nodes.cluster.model_settings import INTEGER_NAMES, SAMPLING_NAMES
 from reference_nodes.config import ConfigError
 from reference_nodes.text.field_aliases import standard_name
 
-SAMPLING_NAMES = (
-    "temperature", "top_k", "top_p", "min_p", "repeat_penalty", "repeat_last_n", "frequency_penalty",
-    "presence_penalty",
-)  # fmt: skip
 ALIASES = {
     "num_predict": ("max_tokens",),
     "repeat_penalty": ("repetition_penalty", "rep_pen"),
@@ -19,7 +16,6 @@ ALIASES = {
     "stop": ("stop_sequences",),
 }
 """Other APIs' names for Modelfile parameters."""
-INTEGER_NAMES = ("top_k", "repeat_last_n")
 EFFORT_LEVELS = ("minimal", "low", "medium", "high", "xhigh", "max")
 
 

@@ -446,7 +446,7 @@ def _contract_for(target: Target, request: Request, fitted: FittedPrompt) -> Pre
         sampling=request.sampling,
         seed=seed,
         stop_tokens=stop_tokens,
-        model=target.name if target.offered or images else "",
+        model=target.served_name if target.offered or images else "",
         images=images,
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
     )
@@ -467,6 +467,6 @@ def _leader(node: Node, target: Target, voting: bool) -> bytes | None:
     if Role.LEADER in node.host.machine.roles:
         return None
     for link in node.nearest(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):
-        if link.peer is not None and any(offer.name == target.name for offer in link.peer.models):
+        if link.peer is not None and any(offer.name == target.served_name for offer in link.peer.models):
             return link.peer_id
     return None

@@ -21,8 +21,8 @@ SOURCES = {name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL)}
 
 
 @in_swarm
-async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(targets, "MAX_TARGETS", 1)
+async def test_busy_models_take_turns_in_one_slot(swarm):
+    swarm.sizes = dict.fromkeys(SOURCES, 60)
     one = await swarm.up(sources=SOURCES)
     catalogue = Catalogue(one.node)
     turns = []
@@ -41,19 +41,19 @@ async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.Mon
             nursery.start_soon(poll, name)
         await swarm.until(lambda: len(turns) == 5, 60)
         nursery.cancel_scope.cancel()
-    assert turns == [TARGET, SECOND_MODEL, THIRD_MODEL, TARGET, SECOND_MODEL]
+    assert set(turns[:3]) == set(SOURCES) and turns[3:] == turns[:2]
 
 
 @in_swarm
-async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(targets, "MAX_TARGETS", 1)
+async def test_abandoned_request_evicts_nothing(swarm):
+    swarm.sizes = dict.fromkeys(SOURCES, 60)
     one = await swarm.up(sources=SOURCES)
     verifier = one.models.verifiers[TARGET]
     await trio.sleep(1)
     await swarm.check_generation(one)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Catalogue(one.node).find, SECOND_MODEL)
-        await swarm.until(lambda: one.state.loading, 2)
+        await swarm.until(lambda: getattr(one.state.placements.get(SECOND_MODEL), "assigned_span", None), 2)
         nursery.cancel_scope.cancel()
     await trio.sleep(3 * targets.EVICTION_DELAY_S)
     assert one.models.verifiers[TARGET] is verifier

@@ -123,11 +123,12 @@ async def test_draining_stage_waits_for_its_head(swarm):
 @in_swarm
 async def test_models_of_a_draining_machine_load_elsewhere(swarm):
     one = await swarm.up(sources=SOURCES)
+    await Catalogue(one.node).find(SECOND_MODEL)
     two = await swarm.up(sources=SOURCES | {TARGET: TARGET})
     catalogue = Catalogue(two.node)
     await trio.sleep(AGREE)
     await catalogue.find(SECOND_MODEL)
-    assert not two.serves
+    assert SECOND_MODEL in one.serves
     await draining.leave(one.node)
     await trio.sleep(1)
     for model in (SECOND_MODEL, TARGET):

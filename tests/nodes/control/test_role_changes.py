@@ -90,7 +90,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     capacity = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE_ROLES, room=capacity, layers="8:16")
     three = await swarm.up(room=capacity)
-    await swarm.until(lambda: one.serves and one.state.capacity, 5)
+    await swarm.until(lambda: one.serves and one.state.default.capacity, 5)
     await swarm.check_generation(three)
     assert "responses pause until" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
@@ -112,7 +112,7 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
     two = await swarm.up(STAGE_ROLES, room=ModelCapacity(False, 10, 12), layers="10:16")
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
-    await swarm.until(lambda: one.serves and three.state.capacity, 5)
+    await swarm.until(lambda: one.serves and three.state.default.capacity, 5)
     await swarm.kill(one)
     await swarm.until(lambda: two.serves or three.serves, RECOVERY_S + AGREE)
     await trio.sleep(AGREE)
@@ -161,7 +161,7 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
     await one.controller.wish(SECOND_MODEL)  # Change the cluster's model.
     one.seconds = 1.0
     await trio.sleep(GRACE)
-    assert two.state.speed.seconds == pytest.approx(20.0)
+    assert two.state.default.speed.seconds == pytest.approx(20.0)
     assert two.roles == set(DRAFTER_ROLES) and swarm.num_benchmarks == 1
     await swarm.kill(two)
     two.seconds = 1.0
@@ -183,7 +183,7 @@ async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) 
 @in_swarm
 async def test_faster_machine_takes_over(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.01)
-    await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
+    await swarm.until(lambda: two.state.default.speed.seconds and one.state.default.speed.seconds, 30)
     async with open_session(one.node, contract()):
         await swarm.until(lambda: two.assignments, SETTLE)
     await trio.sleep(AGREE)
@@ -307,17 +307,15 @@ async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(s
 
 
 @in_swarm
-async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
-    monkeypatch.setattr(runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
-    monkeypatch.setattr(runner, "capacity", lambda: 100)
+async def test_idle_model_is_evicted(swarm: Swarm) -> None:
     large = "tm-1:v=512,s=5"
+    swarm.sizes = {TARGET: 40, SECOND_MODEL: 30, THIRD_MODEL: 30, large: 101}
     one = await swarm.up(sources={name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL, large)})
     catalogue = Catalogue(one.node)
     await trio.sleep(1)
     for name, loaded in (
         (SECOND_MODEL, {TARGET, SECOND_MODEL}),
-        (THIRD_MODEL, {SECOND_MODEL, THIRD_MODEL}),
+        (THIRD_MODEL, {TARGET, THIRD_MODEL}),  # The default goes last.
         (None, {THIRD_MODEL, TARGET}),
     ):
         target = await catalogue.find(name)
@@ -327,7 +325,8 @@ async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPat
                 nursery.start_soon(swarm.check_generation, one, each)
         await trio.sleep(1)
         await swarm.check_generation(one, target.name)
-    with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
+        await trio.sleep(15)
+    with pytest.raises(RequestError, match=r"cannot be loaded: .* lack the memory"):
         await catalogue.find(large)
     assert one.serves == {THIRD_MODEL, TARGET}, "no model was evicted needlessly"
 

@@ -16,6 +16,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from dsdpmodels.compute import Compute
+from dsdpmodels.loading import name_of
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.cluster.model_register import DesiredModel
@@ -46,9 +47,10 @@ class Member:
     identity: NodeIdentity
     first: bool
     room: ModelCapacity
-    """how much of the model fits in its memory"""
+    """how much of the default model fits in its memory, unless that is in ``Swarm.sizes``"""
     seconds: float | None
     """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
+    memory: float = 100
     compute: Compute = field(default_factory=Compute)
     assignments: list[RoleAssignment] = field(default_factory=list)
     """history of its role assignments"""
@@ -90,6 +92,10 @@ class Swarm:
         self.testbed, self.nursery = LiveCluster.create(home), nursery
         self.running: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._capacity)
+        self.sizes: dict[str, float] = {}
+        """the memory that models take, in the unit of ``Member.memory``"""
+        monkeypatch.setattr(_runner, "bytes_of", self._per_mille)
+        monkeypatch.setattr(_runner, "capacity", lambda: 1000)
         self.num_benchmarks = 0
         monkeypatch.setattr(initial_roles, "forward_here", self._benchmark)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
@@ -98,8 +104,20 @@ class Swarm:
         return next(each for each in self.running if each.compute is compute)
 
     def _capacity(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
-        capacity = self._member_for(compute).room
+        member = self._member_for(compute)
+        if model in self.sizes:
+            share = self.sizes[model] / member.memory
+            layers = min(int(LAYERS / share), LAYERS - 1)
+            capacity = (
+                ModelCapacity(True, share=share) if share <= 1 else ModelCapacity(False, layers, layers, share=share)
+            )
+        else:
+            capacity = member.room if model == member.state.model else FITS_WHOLE_MODEL
         return capacity, 1 if capacity.whole else LAYERS
+
+    def _per_mille(self, files, compute: Compute) -> int:
+        size = self.sizes.get(name_of(files), 0)
+        return size and int(1000 * size / self._member_for(compute).memory)
 
     def _benchmark(self, model, compute, log) -> Forward:
         self.num_benchmarks += 1
@@ -117,6 +135,7 @@ class Swarm:
         layers: str | None = None,
         seconds: float | None = None,
         why: str = "its trial says so",
+        memory: float = 100,
         **more: Any,
     ) -> Member:
         """Start a new machine with this role assignment.
@@ -127,7 +146,7 @@ class Swarm:
         :param more: other fields of its saved state.
         """
         first = not self.testbed.num_identities
-        member = Member(self.testbed.identity(), first, room, seconds)
+        member = Member(self.testbed.identity(), first, room, seconds, memory)
         assignment = RoleAssignment(FIRST_MACHINE_ROLES if first else roles, TARGET, None, why, layers)
         assignment = replace(assignment, draft_model="ngram" if Role.DRAFTER in assignment.roles else None)
         permanent = first or layers is not None or (why == USER_CHOICE_REASON and Role.VERIFIER in roles)

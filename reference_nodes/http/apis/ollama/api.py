@@ -81,10 +81,11 @@ class OllamaEndpoint(GenerationEndpoint):
             await super()._respond(api, request, sender)
             return
         model = await describe_model(self._service, request.model)
+        served = model.target.served_name if model.target else model.name
         if model.embedding:
             self._service.embeddings.keep_alive(model.name, 0)
-        elif model.name in expiries(self._service.node):
-            await unload(self._service.node, model.name)
+        elif model.is_peer_embedding or served in expiries(self._service.node):
+            await unload(self._service.node, served)
         elif model.loaded:
             if api.user_agent.startswith("ollama/"):  # `ollama stop` shows nothing but errors.
                 text = f"{model.name} stays loaded while its node runs, as the default model does. Use `dsdp stop`."
@@ -100,7 +101,8 @@ class OllamaEndpoint(GenerationEndpoint):
         """
         assert isinstance(api, Ollama)
         node = self._service.node
-        is_permanent = target.name not in expiries(node) and await cluster_model(node) in (None, target.name)
+        name = target.served_name
+        is_permanent = name not in expiries(node) and await cluster_model(node) in (None, name)
         if is_permanent and api.keep_alive_s == 0:
             request = replace(request, ignored=(*request.ignored, "keep_alive"))
             self._report_ignored(request, sender)
@@ -111,4 +113,4 @@ class OllamaEndpoint(GenerationEndpoint):
                 await sender.whole({**make_chunk(target.name, "", api.chat), "done": True, "done_reason": "load"})
         finally:  # Sent earlier, a keep-alive of 0 could unload the model before the session opens.
             if not is_permanent and api.keep_alive_s is not None:
-                node.reports.request_keep_alive(target.name, api.keep_alive_s)
+                node.reports.request_keep_alive(name, api.keep_alive_s)

@@ -68,7 +68,7 @@ def model_routes(service: Service) -> list[Route]:
         context = {"dsdp.context_length": model.max_context} if model.max_context else {}
         if model.embedding:
             context["dsdp.embedding_length"] = model.embedding.limits.dimensions
-        purpose = "embedding" if model.embedding else "completion"
+        purpose = "embedding" if model.is_embedding else "completion"
         abilities = _abilities(service, target) if target else []
         return JSONResponse({
             "details": entry["details"],

@@ -27,6 +27,7 @@ export function showCluster(event) {
   const nodes = cluster.nodes.map((node) => (isDownloading(node) ? { ...node, work: [node.work, downloadText(download)].filter(Boolean).join(", ") } : node));
   redraw("nodes", [...machineCards(nodes, cluster.paths), ...status.missing.map(missingCard)]);
   say("pool", status.pool);
+  say("model-places", status.models.join("\n"));
   say("survival", status.survival.replace("`--commit quorum`", "“Replicate responses”"));
   byId("needs-admin").hidden = event.admin;
 }
@@ -38,7 +39,7 @@ export function markClusterStale() {
   byId("headline").replaceChildren(...(previous ? ["Out of date. The last update was at ", timeElement(previous.at), "."] : ["Not connected."]));
   byId("summary").textContent = previous ? "Out of date" : "Not connected";
   byId("problems").replaceChildren();
-  for (const id of ["gain", "pool", "survival", "needs-admin"]) say(id, "");
+  for (const id of ["gain", "pool", "model-places", "survival", "needs-admin"]) say(id, "");
   for (const id of ["fast-text", "alone-text"]) byId(id).textContent = "unknown";
   for (const each of byId("cluster").querySelectorAll("#nodes > li, #paths > figure")) each.removeAttribute("class");
   for (const work of byId("nodes").querySelectorAll(".work")) work.textContent = "Unknown";

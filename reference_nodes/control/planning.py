@@ -1,0 +1,156 @@
+"""Decide which layers of which models this machine should hold. No I/O.
+
+Every member derives the wanted models and their allotments from the same reports, and applies its own part.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from dsdproto.registry import ModelState, ModelUse, Role
+from reference_nodes.cluster.demands import wanted_models
+from reference_nodes.cluster.model_names import settings_by_model, variants_in
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.model_reports import records_in
+from reference_nodes.cluster.placement import GRACE, SETTLE, answers
+from reference_nodes.cluster.placement.model_set import Demand, Priority, allot
+from reference_nodes.cluster.view import ALL
+from reference_nodes.control.model_placement import ModelPlacement
+from reference_nodes.control.state import ACTIVE_S, NodeState
+
+PROBE_TIMEOUT_S = 10.0
+"""Seconds that a requested model waits for machines to report their capacity for it."""
+QUEUE_DELAY_S = 5.0
+"""Seconds for which sessions must have queued before a model gets further copies."""
+
+
+def track_models(state: NodeState) -> None:
+    """Update how much each model is needed here, and keep a record for each that is wanted or loaded."""
+    _resolve_names(state)
+    state.idle_timers.track(model.source.name for model in state.models_for(Role.VERIFIER))
+    state.idle_timers.apply(state.now, state.snapshot.peers, state.snapshot.keep_alive)
+    for model in state.models_for(Role.VERIFIER, Role.STAGE):
+        if model.source.name not in state.placements:
+            state.track(DesiredModel(0, model.source.name, model.source.weights))
+    members = state.peer_members().values()
+    clock = max((each.used for x in members for each in records_in(x)), default=0)
+    clock = max([clock, *(each.used for each in state.placements.values())])
+    for placement in state.placements.values():
+        before, placement.use = placement.use, _use(state, placement)
+        if (before >= ModelUse.RUNNING) > (placement.use >= ModelUse.RUNNING) or (placement.use and not before):
+            placement.used = clock = clock + 1
+    awaited = state.wanted() | ({state.default.name} if state.saved.register.pending else set())
+    kept = {name for name, found in state.model_settings.items() if any(each.keep for each in found)}
+    state.wanted_models = wanted_models(
+        [state.report(), *members], state.leaving_members, state.saved.wish, awaited, kept
+    )
+    for name, wanted in state.wanted_models.items():
+        known = state.placements.get(name)
+        if known is None or (known is not state.default and wanted.version.weights not in ("", *_digests(known))):
+            state.track(wanted.version)
+        elif wanted.version.weights or wanted.version.stamp:
+            known.version = wanted.version
+    for placement in [each for name, each in state.placements.items() if name not in state.wanted_models]:
+        placement.assigned_span = None
+        if state.loaded_shard(placement) is None:
+            state.forget(placement)
+
+
+def _resolve_names(state: NodeState) -> None:
+    """Find the names that share weights, and the settings of each set of weights."""
+    if not (state.named_settings or state.weights_ids):
+        state.variants, state.model_settings = {}, {}
+        return
+    models = [model for report in state.members().values() for model in report.models]
+    known = {*state.disk, *filter(None, [state.model]), *(each.name for each in models)}
+    state.variants = variants_in(models, state.model)
+    found = settings_by_model(state.named_settings, sorted(known), state.variants)
+    embedding = {each.name for each in models if each.state == ModelState.EMBEDDING}
+    state.model_settings = {name: each for name, each in found.items() if name not in embedding}
+
+
+def _digests(placement: ModelPlacement) -> list[str]:
+    return [placement.version.weights or placement.weights]
+
+
+def _use(state: NodeState, placement: ModelPlacement) -> ModelUse:
+    name, shard = placement.name, state.loaded_shard(placement)
+    if shard is None or shard.role != Role.VERIFIER:
+        # A client that has timed out will try again, so a load that has begun is finished.
+        is_loading = placement.load_started or (placement.assigned_span is not None and placement.fetched is None)
+        return ModelUse.IDLE if is_loading and placement.assigned_span != (shard and shard.span) else ModelUse.NONE
+    if state.lasted(f"queued {name}", name in state.snapshot.queued, QUEUE_DELAY_S):
+        return ModelUse.QUEUED
+    if name in state.snapshot.active:
+        return ModelUse.RUNNING
+    if not state.is_standing(name) and state.reached(_expiry(state, name)):
+        return ModelUse.NONE
+    return ModelUse.RECENT if state.was_used(name, ACTIVE_S) else ModelUse.IDLE
+
+
+def _expiry(state: NodeState, name: str) -> float:
+    """Return when an idle model is unloaded. One that a change has replaced stays until that change has succeeded."""
+    since = state.serving_since
+    if name == state.previous_model:
+        return inf if since is None else max(since, state.last_used[name]) + SETTLE
+    return state.idle_timers.deadline(name)
+
+
+def assign_layers(state: NodeState) -> None:
+    """Allot the memory, and let each model's controller change this machine's layers of it."""
+    demands = []
+    for name, wanted in state.wanted_models.items():
+        machines, layers = state.machines(state.placements[name])
+        is_unknown = wanted.is_required and not wanted.is_standing and any(each.room is None for each in machines)
+        waits = not state.lasted(f"probes {name}", is_unknown and not answers(machines, layers), PROBE_TIMEOUT_S)
+        flags = {"is_required": wanted.is_required, "is_replicated": wanted.is_replicated, "waits": waits}
+        demands.append(Demand(name, machines, layers, wanted.priority, wanted.used, **flags))
+    state.allotments = allot(demands)
+    for name in state.wanted_models:
+        _assign(state, state.placements[name])
+
+
+def is_evicted(state: NodeState, placement: ModelPlacement) -> bool:
+    """Return whether the plan has taken this machine's layers of a model away."""
+    return placement.name not in state.allotments or state.allotments[placement.name].machines[0].holds is None
+
+
+def is_swapped_out(state: NodeState, placement: ModelPlacement) -> bool:
+    """Return whether only other models keep this one out of memory, and would give way to a request."""
+    wanted, allotment = state.wanted_models.get(placement.name), state.allotments.get(placement.name)
+    if wanted is None or allotment is None or wanted.priority >= Priority.AWAITED:
+        return False
+    return allotment.fits and not allotment.is_placed
+
+
+def _assign(state: NodeState, placement: ModelPlacement) -> None:
+    name, wanted = placement.name, state.wanted_models[placement.name]
+    is_orphan = not (wanted.is_standing or state.allotments[name].is_placed) and placement.assigned_span != ALL
+    if state.lasted(f"orphan {name}", is_orphan and placement.assigned_span and state.is_quiet(placement), GRACE):
+        placement.assigned_span = None  # Its other layers are gone, and no machine is going to load them.
+    if placement.assigned_span is not None and is_evicted(state, placement):
+        # Loaded layers keep serving until the model that needs their memory is ready to be loaded.
+        placement.assigned_span = state.loaded_span(placement)
+        placement.controller.due = inf
+        return
+    machines, layers = state.allotted(placement)
+    awaited = name in state.wanted() or (wanted.is_required and not wanted.is_standing)
+    runs_other = any(each != state.loaded_shard(placement) for each in state.models_for(Role.VERIFIER, Role.STAGE))
+    controller = placement.controller
+    if change := controller.look(machines, layers, state.is_quiet(placement), state.now, awaited, runs_other):
+        span = change.share.layers if change.share else None
+        placement.assigned_span, placement.urgent = ALL if span == (0, layers) else span, change.urgent
+        placement.fetched = None
+    state.reached(controller.due)
+    # The model may have become available during a long download, and then responses must not be interrupted.
+    heads = [state.snapshot.head, *(peer.report.head for peer in state.snapshot.peers if peer.report)]
+    is_served = any(head and head.complete and head.model == name for head in heads) or answers(machines, layers)
+    placement.urgent = placement.urgent and not (change is None and is_served)
+
+
+def update_speed(state: NodeState, placement: ModelPlacement) -> None:
+    if state.loaded_span(placement) == ALL and (seconds := state.snapshot.forward_s.get(placement.name)):
+        placement.speed.measured(seconds)
+    (_, *peers), layers = state.machines(placement)
+    if times := [each.seconds for each in peers if each.seconds and each.ready and each.holds == (0, layers)]:
+        placement.speed.compare(min(times))

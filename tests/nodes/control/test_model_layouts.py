@@ -1,0 +1,161 @@
+"""Random clusters with up to five models. Nodes, links and placement are real; memory and time are simulated."""
+
+from random import Random
+
+import pytest
+import trio
+
+from dsdproto.registry import Role
+from reference_nodes.cluster.model_settings import ModelSettings, with_changes
+from reference_nodes.cluster.placement import AGREE, GRACE, SETTLE
+from reference_nodes.cluster.placement.model_set import fit_together
+from reference_nodes.display.overview import Overview
+from reference_nodes.request_error import RequestError
+from reference_nodes.status import status_document
+from reference_nodes.text.models.catalogue import Catalogue
+from tests.nodes.control.up_cluster import in_swarm
+from tests.support.live_nodes import TARGET
+
+MODELS = [TARGET, *(f"tm-1:v=512,s={seed}" for seed in range(21, 25))]
+SETTLE_S = GRACE + 3 * AGREE
+
+
+async def ask(swarm, member, model):
+    """Return whether a request is answered. A refusal must not be a timeout."""
+    start = trio.current_time()
+    try:
+        await Catalogue(member.node).find(model)
+    except RequestError:
+        assert trio.current_time() < start + 120
+        return False
+    await swarm.check_generation(member, model)
+    return True
+
+
+def loaded(member):
+    return {each["name"] for each in member.controller.document()["models"] if each["state"] == "loaded"}
+
+
+def has_room(swarm, member, model):
+    sizes = [swarm.sizes.get(each.source.name) for each in member.state.models if each.source.name in swarm.sizes]
+    shares = [size / member.memory for size in (*sizes, swarm.sizes[model])]
+    return max(shares) <= 1 and fit_together(shares)
+
+
+def num_loads(swarm):
+    return sum(message.startswith("loading") for each in swarm.running for message in each.messages)
+
+
+async def ask_all(swarm, rng):
+    """Request each model at some machine, and return those that answer."""
+    servable = set()
+    for model in rng.sample(list(swarm.sizes), len(swarm.sizes)):
+        member = rng.choice(swarm.running)
+        before, fits = loaded(member), any(has_room(swarm, each, model) for each in swarm.running)
+        if await ask(swarm, member, model):
+            servable.add(model)
+        await trio.sleep(AGREE)
+        assert not fits or before | {model} <= loaded(member), f"{model} fitted, but evicted another"
+    return servable
+
+
+async def check_settling(swarm, rng):
+    """The loaded models fit together, so steady requests for them must stop all loading."""
+    models = sorted(loaded(swarm.running[0]))
+    for _ in range(2):
+        before, end = num_loads(swarm), trio.current_time() + 2 * SETTLE
+        while trio.current_time() < end:
+            for model in models:
+                assert await ask(swarm, rng.choice(swarm.running), model)
+            await trio.sleep(4)
+    assert num_loads(swarm) == before
+
+
+async def check_loss(swarm, rng):
+    survivor, lost = rng.sample(swarm.running, 2)
+    claims = {
+        model["name"]: next(x["outcome"] for x in model["survival"]["losses"] if lost.state.me in x["nodes"])
+        for model in survivor.controller.document()["models"]
+        if model["survival"]
+    }
+    await swarm.kill(lost)
+    await trio.sleep(1)
+    assert {model for model, outcome in claims.items() if outcome == "continues"} <= survivor.state.offers().keys()
+    await trio.sleep(SETTLE_S)
+    for model, outcome in claims.items():
+        assert await ask(swarm, survivor, model) == (outcome != "fails"), (model, outcome)
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.slow) for each in range(4, 60))])
+def test_random_models_on_random_machines(seed, tmp_path, monkeypatch):
+    @in_swarm
+    async def run(swarm):
+        rng = Random(seed)
+        others = {name: rng.choice([5, 30, 60, 90, 130]) for name in MODELS[1 : rng.randint(2, 5)]}
+        swarm.sizes = {TARGET: rng.choice([10, 40, 60]), **others}
+        servable = set()
+        for _ in range(rng.randint(2, 4)):
+            await swarm.up(memory=rng.choice([70, 100, 200]), sources={name: name for name in swarm.sizes})
+            await trio.sleep(SETTLE_S)
+            print(f"seed {seed}: {swarm.sizes} in {[each.memory for each in swarm.running]}")
+            before, servable = servable, await ask_all(swarm, rng)
+            assert before <= servable, "adding a machine took a model away"
+            assert {x for x, size in swarm.sizes.items() if any(size <= y.memory for y in swarm.running)} <= servable
+        await check_settling(swarm, rng)
+        await check_loss(swarm, rng)
+
+    run(tmp_path, monkeypatch)
+
+
+def change_settings(member, name, **settings):
+    reports = member.node.reports
+    reports.merge_settings(with_changes(reports.settings, {name: ModelSettings(**settings)}, 1))
+
+
+@in_swarm
+async def test_a_kept_model_loads_by_itself_and_is_never_evicted(swarm):
+    _, kept, other, *_ = MODELS
+    swarm.sizes = {TARGET: 60, kept: 60, other: 60}
+    one = await swarm.up(sources={name: name for name in swarm.sizes})
+    await trio.sleep(SETTLE_S)
+    change_settings(one, kept, keep=True)
+    await swarm.until(lambda: one.serves == {kept}, 30)
+    with pytest.raises(RequestError, match="--forget keep"):
+        await Catalogue(one.node).find(other)
+    assert not Overview([status_document(one.node)]).ready  # The default model cannot answer.
+    await swarm.kill(one)
+    await swarm.restart(one)
+    await swarm.until(lambda: one.serves == {kept}, 30)
+    change_settings(one, kept)
+    await trio.sleep(AGREE)
+    assert await ask(swarm, one, other)
+    await trio.sleep(AGREE)
+    overview = Overview([status_document(one.node)])
+    assert overview.ready and f"{TARGET} loads on request" in overview.headline()
+    assert one.state.models_for(Role.DRAFTER)
+
+
+@in_swarm
+async def test_an_alias_and_a_context_length_reach_a_machine_that_was_off(swarm):
+    one = await swarm.up()
+    two = await swarm.up()
+    await swarm.kill(two)
+    change_settings(one, "tutor", source=TARGET, sampling={"temperature": 0.25})
+    change_settings(one, TARGET, max_context=300, sampling={"top_k": 3})
+    await swarm.restart(two)
+    await trio.sleep(SETTLE_S)
+    target = await Catalogue(two.node).find("Tutor:latest")
+    assert (target.name, target.served_name, target.max_context) == ("tutor", TARGET, 300)
+    assert target.vocabulary.sampling == {"temperature": 0.25, "top_k": 3}
+    assert (await Catalogue(two.node).find(None)).vocabulary.sampling == {"top_k": 3}
+    assert {each.max_context for each in one.state.offers().values()} == {300}
+    assert 'from = "tm-1' in (two.identity.directory / "models.toml").read_text()
+
+
+@in_swarm
+async def test_a_draft_model_is_set_per_name(swarm):
+    one = await swarm.up(sources={name: name for name in MODELS[:2]})
+    await trio.sleep(SETTLE_S)
+    change_settings(one, TARGET, draft_model=MODELS[1])
+    await swarm.until(lambda: f"drafting for {TARGET} with {MODELS[1]}" in one.messages, 60)
+    await swarm.check_generation(one)

@@ -1,0 +1,86 @@
+"""Two `dsdp up` processes serve Ollama's variants, an alias and an embedding model that only one of them has."""
+
+import hashlib
+import json
+import subprocess
+
+import httpx
+import pytest
+
+from tests.nodes.control.up_processes import machine, until  # noqa: F401
+from tests.support import tiny_gguf
+
+TEMPLATE = "{% for each in messages %}{{ each.content }}{% endfor %}"
+
+
+def dsdp(node, *words):
+    done = subprocess.run(**node.command(*map(str, words)), capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def post(node, path, **body):
+    return httpx.post(f"http://127.0.0.1:{node.http}{path}", json=body, timeout=60, trust_env=False)
+
+
+def listed(node, path="/api/tags"):
+    models = httpx.get(f"http://127.0.0.1:{node.http}{path}", trust_env=False).json()["models"]
+    return {each["name"].removesuffix(":latest") for each in models}
+
+
+def prompt_tokens(node, model):
+    reply = post(node, "/v1/chat/completions", model=model, messages=[{"role": "user", "content": "x"}], max_tokens=1)
+    assert reply.is_success and reply.json()["model"].endswith(model), reply.text
+    return reply.json()["usage"]["prompt_tokens"]
+
+
+def write_chat_model(path, seed=0):
+    keys = {"general.architecture": "llama", **tiny_gguf.llama_fields("llama", 2), **tiny_gguf.byte_level_fields()}
+    keys["tokenizer.chat_template"] = TEMPLATE
+    return tiny_gguf.write_contents(path, keys, dict(tiny_gguf.llama_tensors(seed, 2)), "Q8_0")
+
+
+def create_in_ollama(store, name, **layers):
+    (store / "blobs").mkdir(parents=True, exist_ok=True)
+    entries = []
+    for kind, data in layers.items():
+        (store / f"blobs/sha256-{(digest := hashlib.sha256(data).hexdigest())}").write_bytes(data)
+        entries.append({"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"})
+    manifest = store / f"manifests/registry.ollama.ai/library/{name}/latest"
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text(json.dumps({"layers": entries}))
+
+
+def test_every_machine_answers_every_name(machine, tmp_path, monkeypatch):  # noqa: F811
+    pytest.importorskip("xllamacpp")
+    weights = write_chat_model(tmp_path / "base.gguf").read_bytes()
+    create_in_ollama(tmp_path / "ollama", "plain", model=weights)
+    create_in_ollama(tmp_path / "ollama", "editor", model=weights, system=b"qqqq")
+    one = machine("--model", "ollama:plain", "--share-weights", "on", "--draft-model", "ngram")
+    two = machine("--roles", "leader,voter")
+    with monkeypatch.context() as has_ollama:
+        has_ollama.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
+        dsdp(one, "pull", "ollama:")
+        dsdp(one, "pull", tiny_gguf.write_bert_gguf(tmp_path / "embedder.gguf", 0))
+        dsdp(one, "pull", write_chat_model(tmp_path / "smollm2.gguf", 1))
+        one.start()
+    two.start()
+    dsdp(two, "set", "tutor", "--from", "plain", "--system", "qqqqqqqq")
+    dsdp(two, "set", "doubled", "--from", "editor", "--chat-template", TEMPLATE * 2)
+    until(lambda: all({"tutor", "doubled", "embedder", "smollm2.gguf"} <= listed(each) for each in (one, two)))
+    for node in (one, two):
+        base = prompt_tokens(node, "plain")
+        assert [prompt_tokens(node, name) - base for name in ("editor", "tutor", "doubled")] == [4, 8, 9]
+        assert listed(node, "/api/ps") == {"ollama:plain"}
+    runs = [("-m", "plain"), ("-m", "tutor"), ("-m", "plain", "--system", "qqqqqqqq")]
+    tokens = [json.loads(dsdp(two, "run", "--json", "--max-tokens", 12, *each, "x"))["token_ids"] for each in runs]
+    assert tokens[0] != tokens[1] == tokens[2]
+
+    replies = [post(node, "/v1/embeddings", model="embedder", input=["a b", "c"]).json() for node in (one, two)]
+    assert replies[0] == replies[1] and len(replies[0]["data"]) == 2
+    errors = [post(node, "/v1/embeddings", model="embedder", input=["a", "b " * 9999]).json() for node in (one, two)]
+    assert errors[0] == errors[1] and errors[0]["error"]["param"] == "input[1]"
+
+    assert prompt_tokens(two, "smollm2.gguf") == base
+    until(lambda: "smollm2.gguf is on" in dsdp(two, "status", "--peer", one.address))
+    assert "no other machine can serve ollama:plain or smollm2.gguf or embedder" in dsdp(one, "drain")
