@@ -348,6 +348,7 @@ def test_settings_belong_to_their_chat_and_travel_in_exports(site, tab):
             each.select("one")
             assert {field: each.value(field) for field in settings} == settings
     tab.click("Use for new chats")
+    other.until("Object.values(localStorage).some((each) => each.includes('Be brief.'))")
     other.click("New chat")
     assert {field: other.value(field) for field in settings} == settings
     other.click("Reset")
