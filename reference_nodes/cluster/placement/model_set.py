@@ -11,11 +11,14 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from math import inf
 
+from dsdproto.wire.messages import MAX_MODELS
 from reference_nodes.cluster.placement.machines import Machine, ModelCapacity, PooledSpan, Span, copies
 from reference_nodes.cluster.placement.planner import plan
 
 SHARED_FRACTION = 0.75
 """The fraction of a machine's memory that several models may fill together. Their KV caches grow into the rest."""
+MAX_TARGETS = MAX_MODELS - 2
+"""What a node can announce beside its draft model, and a target that is being replaced."""
 FULL_PART = 0.9
 """The fraction that a part of a split model takes if it has as many layers as fit."""
 
@@ -116,7 +119,7 @@ def _holding(machine: Machine, span: Span, layers: int, *, is_loaded: bool = Fal
 def _fit(holdings: Iterable[_Holding]) -> bool:
     """A node runs layers of at most one split model."""
     held = list(holdings)
-    return sum(each.is_part for each in held) < 2 and fit_together([each.share for each in held])
+    return len(held) <= MAX_TARGETS and sum(x.is_part for x in held) < 2 and fit_together([each.share for each in held])
 
 
 class _Account:

@@ -8,7 +8,7 @@ import trio
 from dsdproto.registry import Role
 from reference_nodes.cluster.model_settings import ModelSettings, with_changes
 from reference_nodes.cluster.placement import AGREE, GRACE, SETTLE
-from reference_nodes.cluster.placement.model_set import fit_together
+from reference_nodes.cluster.placement.model_set import MAX_TARGETS, fit_together
 from reference_nodes.display.overview import Overview
 from reference_nodes.request_error import RequestError
 from reference_nodes.status import status_document
@@ -159,3 +159,13 @@ async def test_a_draft_model_is_set_per_name(swarm):
     change_settings(one, TARGET, draft_model=MODELS[1])
     await swarm.until(lambda: f"drafting for {TARGET} with {MODELS[1]}" in one.messages, 60)
     await swarm.check_generation(one)
+
+
+@in_swarm
+async def test_more_tiny_models_than_a_node_can_announce_all_answer(swarm):
+    swarm.sizes = {TARGET: 1, **{f"tm-1:v=512,s={seed}": 1 for seed in range(21, 38)}}
+    one = await swarm.up(sources={name: name for name in swarm.sizes})
+    for model in swarm.sizes:
+        assert await ask(swarm, one, model)
+        await trio.sleep(AGREE)
+    assert len(one.serves) == MAX_TARGETS and TARGET in one.serves
