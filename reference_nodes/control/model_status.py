@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dsdproto.registry import ModelState, Role
-from reference_nodes.cluster.availability import Need, shares, who_can_serve
+from reference_nodes.cluster.availability import Need, can_get_files, shares, who_can_serve
 from reference_nodes.cluster.model_reports import record_of
 from reference_nodes.cluster.placement import Machine, answers
 from reference_nodes.cluster.placement.model_set import Priority
@@ -77,10 +77,12 @@ def stranded_models(state: NodeState) -> dict[str, int | None]:
     for name in (each.source.name for each in state.models_for(Role.VERIFIER) if others):
         version = state.wanted_models[name].version if state.is_standing(name) else None
         rest = who_can_serve(Need(name), peers, version)
-        if rest.cause or not (rest.verifiers or rest.standbys):
-            records = [record_of(each, name) for each in others.values()]
-            is_probing = any(each and each.room is None for each in records) and shares(state.report(), name)
-            copies = [each.downloaded or 0 for each in records if each and each.holds and not each.ready]
-            result[name] = sum(copies) if copies or is_probing else None
+        records = [each for x in others.values() if not x.pinned and (each := record_of(x, name))]
+        copies = [each.downloaded or 0 for each in records if each.holds and not (each.ready or each.stored)]
+        if copies and not rest.verifiers and not (version and can_get_files(version, peers)):
+            result[name] = sum(copies)
+        elif rest.cause or not (rest.verifiers or rest.standbys):
+            is_probing = any(each.room is None for each in records) and shares(state.report(), name)
+            result[name] = 0 if is_probing else None
     elsewhere = {x.name for each in others.values() for x in each.models if x.state == ModelState.EMBEDDING}
     return result | {name: None for name in state.embedding_models if others and name not in elsewhere}
