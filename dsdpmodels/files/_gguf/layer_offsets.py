@@ -47,6 +47,7 @@ def download_headers(
     for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
         downloads[file] = {"etag": remote.etag, "ranges": _fetch_header(remote, work / file, progress), "layers": {}}
+        downloads[file]["only_header"] = True
     first = list(remotes)[-1]
     model = GgufFile(work / first)
     kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}

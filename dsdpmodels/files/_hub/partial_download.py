@@ -196,6 +196,7 @@ def _fetch_chunk(remote: RemoteFile, folder: Path, file: str, span: Span, bar: D
             out.flush()
             os.fsync(out.fileno())
             entry["ranges"] = _merge_spans([*map(tuple, entry["ranges"]), (start, out.tell())])
+            entry.pop("only_header", None)
             write_metadata(folder, metadata)
     bar.finish(end - start)
 
@@ -213,7 +214,8 @@ def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Pr
         (work / file).parent.mkdir(parents=True, exist_ok=True)
         with (work / file).open("w+b") as out:
             if file in weights:
-                downloads[file] = {"etag": remote.etag, "ranges": [(0, _fetch_header(remote, out, bar))]}
+                header = 0, _fetch_header(remote, out, bar)
+                downloads[file] = {"etag": remote.etag, "ranges": [header], "only_header": True}
             else:
                 remote.read_all(out, bar.show)
         bar.finish(counts[file])

@@ -194,12 +194,17 @@ def _match_hub(name: HubName, entries: Mapping[str, _Entry]) -> _Entry | None:
     return entries[prefix + hub_cache.pick_gguf(name, files)] if hub_cache.matching_files(name.file, files) else exact
 
 
+def _has_weights(part: Path) -> bool:
+    """Return whether a partial download has more than the tokenizer and the headers of its weight files."""
+    return not all(each.get("only_header") for each in read_metadata(part).get("held", {}).values())
+
+
 def _describe(entry: _Entry) -> Iterator[Stored]:
     if not (entry.listed or entry.records or entry.q4):
         return
     manifest = entry.manifest
     ready = manifest.is_ready()
-    in_part = not ready and any(x.kind == "part_of" and TEXT_OF not in read_metadata(x.path) for x in entry.records)
+    in_part = not ready and any(each.kind == "part_of" and _has_weights(each.path) for each in entry.records)
     if entry.listed or entry.records:
         paths = [*(each.path for each in entry.records), *entry.hub_files]
         if manifest.path and manifest.path.is_file():

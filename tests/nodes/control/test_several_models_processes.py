@@ -1,4 +1,4 @@
-"""Two `dsdp up` processes serve Ollama's variants, an alias and an embedding model that only one of them has."""
+"""Two `dsdp up` processes serve the models that only one of them has."""
 
 import hashlib
 import json
@@ -9,6 +9,8 @@ import pytest
 
 from tests.nodes.control.up_processes import machine, until  # noqa: F401
 from tests.support import tiny_gguf
+from tests.support.live_nodes import TARGET
+from tests.support.scripted_model import write_scripted_model
 
 TEMPLATE = "{% for each in messages %}{{ each.content }}{% endfor %}"
 
@@ -84,3 +86,25 @@ def test_every_machine_answers_every_name(machine, tmp_path, monkeypatch):  # no
     assert prompt_tokens(two, "smollm2.gguf") == base
     until(lambda: "smollm2.gguf is on" in dsdp(two, "status", "--peer", one.address))
     assert "no other machine can serve ollama:plain or smollm2.gguf or embedder" in dsdp(one, "drain")
+
+
+def test_a_drain_moves_a_shared_model_and_removing_it_gives_404(machine, tmp_path):  # noqa: F811
+    def ask():
+        return post(two, "/v1/completions", model="coder", prompt="x", max_tokens=2)
+
+    def state_on_disk():
+        return [each["state"] for each in json.loads(dsdp(two, "list", "--json")) if each["model"] == "coder"]
+
+    one = machine("--model", TARGET, "--share-weights", "on", "--draft-model", "ngram")
+    two = machine()
+    dsdp(one, "pull", write_scripted_model(tmp_path / "coder", ["Hi"]))
+    one.start()
+    two.start()
+    until(lambda: "coder" in listed(two))
+    assert ask().is_success
+    assert state_on_disk() == ["incomplete"]  # It has only the tokenizer.
+    assert json.loads(dsdp(one, "drain", "--json"))["unavailable"] == []
+    assert state_on_disk() == ["ready"] and ask().is_success
+    dsdp(two, "stop", "coder", "--no-mdns")
+    dsdp(two, "rm", "coder", "--no-mdns")
+    until(lambda: ask().status_code == 404)
