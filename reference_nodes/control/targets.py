@@ -124,7 +124,7 @@ def _make_room(state: NodeState, placement: ModelPlacement) -> Steps[None]:
 def _drain(state: NodeState, model: Model, deadline: float) -> Steps[bool]:
     """Hold back new requests for a target, and unload it when its responses end. Return False at ``deadline``."""
     name = model.source.name
-    state.draining = name
+    state.draining = model.source.name
     try:
         yield from state.sleep(DRAIN_NOTICE_S)
         while not state.reached(deadline):
