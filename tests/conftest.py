@@ -81,6 +81,15 @@ def shared_ca_bundle() -> Generator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def keep_batch_invariance() -> None:
+    """Select llama.cpp's matmul for this process. Otherwise the first test to load a model would, for all others."""
+    with contextlib.suppress(ImportError):  # `make core` installs no engines.
+        from dsdpmodels.llamacpp.library import select_tiled_matmul
+
+        select_tiled_matmul(False)
+
+
+@pytest.fixture(scope="session", autouse=True)
 def propagate_torch_logs() -> None:
     """Capture PyTorch's logs at the root. Otherwise pytest attaches to each of fifty loggers, six times per test."""
     for name, logger in logging.root.manager.loggerDict.items():

@@ -7,7 +7,7 @@ import pytest
 from gguf import GGUFReader, GGUFWriter
 
 from dsdpmodels.files._gguf.reader import read_gguf
-from dsdpmodels.llamacpp import _memory_plan, library
+from dsdpmodels.llamacpp import _memory_plan
 from dsdpmodels.llamacpp._memory_plan import Demand
 from dsdpmodels.llamacpp._pool import check, verifier
 from dsdpmodels.llamacpp._pool.loading import open_layers
@@ -66,7 +66,6 @@ def _fixed_sizes(swap_positions):
         return replace(swap, max_bytes=size), 4
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
         patch.setattr(verifier, "plan_swap", plan_swap)
         yield
 

@@ -10,7 +10,7 @@ import pytest
 from dsdpmodels._image_tokens import whole_spans
 from dsdpmodels.base import BadRequest, CacheFull, ExpandRequest, TreeRequest, path_to
 from dsdpmodels.compute import Compute
-from dsdpmodels.llamacpp import _memory_plan, library, loading, open_draft, open_target
+from dsdpmodels.llamacpp import _memory_plan, loading, open_draft, open_target
 from dsdpmodels.llamacpp.engine import Forward
 from dsdpmodels.llamacpp.model import Row
 from dsdproto._images import make_image, with_images
@@ -51,7 +51,6 @@ def open_shared(path, cells=512, sessions=4, snapshots=3, swap_positions=4096, d
         return replace(shape, sessions=sessions, snapshots=snapshots * has_snapshots)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
         patch.setattr(loading, "plan_swap", plan_swap)
         patch.setattr(_memory_plan, "_enlarged", enlarged)
         return (open_draft if draft else open_target)(path, "m", compute, cells, cells)

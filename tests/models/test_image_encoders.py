@@ -146,7 +146,6 @@ def test_encoder_runs_on_the_cpu_if_its_library_lacks_the_models_gpu(tiny, libra
 
 def test_a_failed_metal_pass_is_an_error_and_the_next_image_is_right(tiny, tmp_path, monkeypatch):
     (gpu,) = install(monkeypatch, MockGpu(2 * GIB, METAL))
-    monkeypatch.setattr(_mtmd, "select_tiled_matmul", bool)  # Other tests in this process need batch invariance.
     path = write_mmproj(tiny("smolvlm"), tmp_path / "mmproj.gguf")
     encoder = _mtmd.MtmdEncoder(path, Compute(threads=1))
     tile = np.random.default_rng(0).integers(0, 256, (*[projector_fields(path)["image_size"]] * 2, 3), np.uint8)

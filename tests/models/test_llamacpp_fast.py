@@ -36,7 +36,6 @@ TEXT = list(range(100))
 @pytest.fixture(autouse=True)
 def isolated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text
 from dsdpmodels.grammar._matcher import LibraryMatcher, build
-from dsdpmodels.llamacpp import library
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own._recurrent_cache import RecurrentCache
 from dsdpmodels.translate._server_draft import TextDraft, TokenDraft
@@ -138,7 +137,6 @@ def test_test_model():
 @pytest.mark.parametrize("batch_invariant", [False, True], ids=["shared", "invariant"])
 def test_llamacpp(tmp_path, monkeypatch, name, batch_invariant):
     pytest.importorskip("xllamacpp")
-    monkeypatch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
     files = locate(str(popular_gguf(tmp_path, name, "Q8_0")))
     settings = compute("llama.cpp", batch_invariant=batch_invariant)
     check_target(load_target(files, compute=settings))

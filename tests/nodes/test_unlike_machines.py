@@ -9,7 +9,6 @@ import trio
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._revision import source_id
 from dsdpmodels.files.models_store import locate
-from dsdpmodels.llamacpp.library import select_tiled_matmul
 from dsdproto.registry import Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.lifecycle.notices import notices
@@ -31,7 +30,6 @@ PROMPT = [5, 6, 7]
 @pytest.fixture
 def testbed(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-    select_tiled_matmul(False)  # The choice lasts for the process, and other tests need batch invariance.
     return LiveCluster.create(tmp_path)
 
 
