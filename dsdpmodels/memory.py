@@ -47,6 +47,7 @@ _context_requested = ContextVar("asked", default=False)
 _max_bytes: int | None = None
 _on_gpus: WeakKeyDictionary[object, Mapping[Hashable, int]] = WeakKeyDictionary()
 _on_gpus_lock = threading.Lock()
+_model_processes: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 
 
 def set_max_bytes(limit: int | None) -> None:
@@ -64,6 +65,11 @@ def record_gpu_bytes(owner: object, sizes: Mapping[Hashable, int]) -> None:
     """Record what `owner` has allocated on each GPU, until it is garbage collected or recorded again."""
     with _on_gpus_lock:
         _on_gpus[owner] = sizes
+
+
+def count_as_model(owner: object, pid: int) -> None:
+    """Count a child process's memory as that of a loaded model, until it exits or `owner` is garbage collected."""
+    _model_processes[owner] = pid
 
 
 def taken_gpu_bytes(gpu: Hashable) -> int:
@@ -95,7 +101,8 @@ def taken_bytes() -> int:
 
 def capacity() -> int:
     """Return the bytes that this process could use for models if it had none loaded. May be negative."""
-    return free_bytes() + taken_bytes() - PROGRAM_BYTES
+    workers = _memory.children_resident_bytes(pids) if (pids := list(_model_processes.values())) else 0
+    return free_bytes() + taken_bytes() + workers - PROGRAM_BYTES
 
 
 def reachable_bytes() -> int | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import warnings
+from collections.abc import Collection
 from typing import NamedTuple
 
 # Sandboxes omit some /proc statistics, none of which are used here.
@@ -54,12 +55,13 @@ def private_resident_bytes() -> int:
     return _private_resident_bytes()
 
 
-def children_resident_bytes() -> int:
-    """Return the private resident memory of all processes that descend from this one, as far as it is known."""
+def children_resident_bytes(pids: Collection[int] | None = None) -> int:
+    """Return the private resident memory of this process's descendants, or of those among `pids`, if it is known."""
     import psutil
 
     try:
-        return sum(_private_resident_bytes(child.pid) for child in psutil.Process().children(recursive=True))
+        children = [child.pid for child in psutil.Process().children(recursive=True)]
+        return sum(_private_resident_bytes(pid) for pid in children if pids is None or pid in pids)
     except (OSError, psutil.Error):
         return 0
 

@@ -6,10 +6,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from math import inf
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
 import trio
@@ -40,6 +40,9 @@ from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
 
+if TYPE_CHECKING:
+    from dsdpmodels.embedding import EmbeddingModel
+
 STARTUP_S = 8.0
 RTT_TIE_TOLERANCE = (1.25, 0.005)
 """(factor, seconds): a peer ties with the nearest if its round trip is at most factor * the nearest's + seconds."""
@@ -59,6 +62,20 @@ class NodeController(Protocol):
     async def wish(self, model: str) -> None:
         """Set the cluster's model, without waiting for it to load. Raises ModelError or BackendError."""
         ...
+
+
+class EmbeddingWorkers(Protocol):
+    """The processes that run a node's embedding models. See ``EmbeddingPool``."""
+
+    def loaded(self) -> dict[EmbeddingModel, float]: ...
+
+    def pop_used(self) -> set[str]: ...
+
+    def retain(self, names: Collection[str]) -> None: ...
+
+    async def hold(self, model: EmbeddingModel) -> None: ...
+
+    async def release(self, name: str) -> bool: ...
 
 
 class CallerStore(Protocol):
@@ -107,10 +124,8 @@ class Node:
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
         """address of its HTTP API"""
-        self.embedding_contexts: Callable[[], dict[str, int]] = dict
-        """returns the context length of each embedding model that its HTTP API has loaded, by name"""
-        self.release_embeddings: Callable[[float], Awaitable[None]] | None = None
-        """unloads idle embedding models until this many bytes are free"""
+        self.embeddings: EmbeddingWorkers | None = None
+        """None without an HTTP API"""
         self.stored_members: tuple[float, dict[str, str]] = -inf, {}
         """when the cluster's members were last read from disk, and their names by node ID"""
         self.caller_stores = WeakSet[CallerStore]()

@@ -99,9 +99,9 @@ def status_document(node: Node) -> dict[str, Any]:
         ],
         "notices": [notice.document() for notice in notices(node)],
     }
-    if contexts := node.embedding_contexts():
+    if loaded := node.embeddings and node.embeddings.loaded():
         document["embedding_models"] = [
-            {"role": "embedding", "name": name, "max_context": tokens} for name, tokens in contexts.items()
+            {"role": "embedding", "name": each.name, "max_context": each.limits.max_tokens} for each in loaded
         ]
     if node.asks:
         document["asks"] = sorted(set(node.asks))

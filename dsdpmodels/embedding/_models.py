@@ -54,9 +54,7 @@ class EmbeddingModel:
     @property
     def memory_bytes(self) -> int:
         """The memory budget of its worker process at the full context length."""
-        # PyTorch widens 16-bit weights.
-        loaded = TORCH_BYTES + 2 * self.size if self.path.is_dir() else LLAMA_CPP_BYTES + self.size
-        return loaded + self.limits.working_bytes
+        return worker_bytes(self.size, self.path.is_dir()) + self.limits.working_bytes
 
     def is_current(self) -> bool:
         """Return whether its files are still on disk and unchanged."""
@@ -73,11 +71,21 @@ class EmbeddingModel:
         """Raise UnsupportedModel if no engine can run it, or ModelError with the command that installs its engine."""
         if self.refusal:
             raise UnsupportedModel(self.refusal)
-        engine = TORCH if self.path.is_dir() else LLAMA_CPP
-        if not is_installed(engine):
-            windows = engine == LLAMA_CPP and sys.platform == "win32"
-            advice = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[engine][0])}"
-            raise ModelError(f"{self.name} needs the engine {engine}, which is not installed: {advice}")
+        require_engine(self.name, self.path.is_dir())
+
+
+def worker_bytes(size: int, is_folder: bool) -> int:
+    """Return the memory of an idle worker process whose weights have `size` bytes. PyTorch widens 16-bit weights."""
+    return TORCH_BYTES + 2 * size if is_folder else LLAMA_CPP_BYTES + size
+
+
+def require_engine(name: str, is_folder: bool) -> None:
+    """Raise ModelError with the command that installs the engine for a folder or a GGUF file, if that is missing."""
+    engine = TORCH if is_folder else LLAMA_CPP
+    if not is_installed(engine):
+        windows = engine == LLAMA_CPP and sys.platform == "win32"
+        advice = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[engine][0])}"
+        raise ModelError(f"{name} needs the engine {engine}, which is not installed: {advice}")
 
 
 @lru_cache(maxsize=256)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
+from dsdpmodels import memory
 from dsdpmodels._worker_process import WorkerProcess
 from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
@@ -22,6 +23,7 @@ class EncoderProcess(WorkerProcess):
         self._compute = compute
         self._lock = threading.Lock()
         super().__init__(f"{__package__}._worker")
+        memory.count_as_model(self, self._process.pid)
 
     def load(self) -> None:
         """Load the model. Raises UnsupportedModel and BackendError."""

@@ -331,6 +331,8 @@ class MemoryFit:
     """number of later layers"""
     share_ppm: int | None = uint(5, max=U32, default=None)
     """millionths of the machine's memory that the whole model takes (clause PL-19)"""
+    gpu_ppm: int | None = uint(7, max=U32, default=None)
+    """the same for the memory of its dedicated GPUs"""
 
 
 @record
@@ -430,6 +432,8 @@ class ModelReport:
     prepared: tuple[int, ...] = uints(17, max=MAX_LAYERS, max_items=2, default=())
     downloaded: int | None = uint(19, max=1000, default=None)
     """thousandths of its layers, while it downloads them"""
+    embedding: int | None = uint(21, max=1, default=None)
+    """1: it is an embedding model (clause EN-4)"""
 
 
 @record

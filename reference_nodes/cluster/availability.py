@@ -27,6 +27,7 @@ from reference_nodes.local.terminal_output import plain
 
 COPY_ADVICE = "copy them to another machine and restart it with `dsdp up --model PATH`"
 UNPIN_ADVICE = "restart one with `dsdp up --forget roles`"
+LOADABLE = (ModelState.STORED, ModelState.LOADING, ModelState.EMBEDDING)
 
 
 class Cause(StrEnum):
@@ -143,7 +144,8 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     has_files = can_get_files(desired, nodes, from_hub=is_default)
     machines = machines if has_files else without_downloads(machines)
 
-    offers = _complete_offers(need.model, nodes, machines, layers)
+    is_embedding = any(each.embedding for each in records.values())
+    offers = _encoders(need.model, machines) if is_embedding else _complete_offers(need.model, nodes, machines, layers)
     unfit = {node: why for node, offer in offers.items() if (why := _mismatch(need, offer, offers.values()))}
     verifiers = {node: offer for node, offer in offers.items() if node not in unfit}
     if verifiers or unfit:  # Placement loads no further copy for one request.
@@ -151,18 +153,18 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     else:
         # A member checks its capacity for other models than the default only once a request names them.
         unchecked = [] if is_default else [x for x in members if x not in records or records[x].room is None]
-        loadable = [x for x in unchecked if _state_in(members[x], need.model, (ModelState.STORED, ModelState.LOADING))]
+        loadable = [x for x in unchecked if _state_in(members[x], need.model, LOADABLE)]
         standbys = {node: members[node] for node in _planned(machines, layers) or loadable if node in members}
     limits = [offer.max_context for offer in (verifiers or offers).values()]
     configured = [report.max_context for report in standbys.values() if report.max_context]
-    max_context = max(limits) if limits else min(configured, default=None)
+    max_context = None if is_embedding else max(limits) if limits else min(configured, default=None)
 
     error = _load_error(need.model, members.values(), machines)
     cause: Cause | None = None
     if max_context is not None and standbys and need.num_tokens >= max_context:
         cause = Cause.CONTEXT
     elif verifiers or standbys:
-        will_lead = any(not report.pinned for report in standbys.values())
+        will_lead = is_embedding or any(not report.pinned for report in standbys.values())
         cause = None if will_lead or any(Role.LEADER in each.hello.roles for each in nodes) else Cause.LEADER
     elif unfit:
         cause = min(unfit.values(), key=list(Cause).index)
@@ -214,7 +216,7 @@ def without_downloads(machines: Iterable[Machine]) -> list[Machine]:
 
 def _load_error(model: str, members: Iterable[NodeReport], machines: Iterable[Machine]) -> LoadError | None:
     """Return why some machine could not load a model, or run its layers in a pool."""
-    failed = [x for report in members for x in report.models if x.name == model and x.state == ModelState.FAILED]
+    failed = [x for report in members for x in report.models if x.name == model and x.reason is not None]
     errors = [(each.reason or "", id_text(each.failed_on) if each.failed_on else None) for each in failed]
     errors += [(failure.reason, failure.node) for each in machines for failure in each.failures]
     if not errors:
@@ -247,6 +249,12 @@ def _complete_offers(model: str, nodes: Iterable[Peer], machines: list[Machine],
         for offer in public_targets(each.hello)
         if offer.name == model and id_text(each.hello.node_id) in usable
     }
+
+
+def _encoders(model: str, machines: Iterable[Machine]) -> dict[str, ModelOffer]:
+    """Return a stand-in for an offer for each machine that has loaded an embedding model, since HELLO has none."""
+    offer = ModelOffer(role=Role.CLIENT, name=model, vocabulary_size=1, vocabulary_digest=bytes(32), max_context=1)
+    return {each.id: offer for each in machines if each.holds and each.ready}
 
 
 def _mismatch(need: Need, offer: ModelOffer, all_offers: Iterable[ModelOffer]) -> Cause | None:

@@ -151,12 +151,15 @@ def survival(model: str, desired: DesiredModel | None, nodes: Sequence[Peer], ma
         first, *others = sorted(map(machine_name, loss.nodes))
         return f"{first} (with {', '.join(others)})" if others else first
 
+    is_embedding = any(x.role == Role.CLIENT for x in who_can_serve(Need(model), nodes, desired).verifiers.values())
     safe, sentences = False, list(_interruptions(losses, name, is_shared, advice))
-    if not sentences:
+    if not sentences and is_embedding:
+        safe, sentences = True, [survival_text(None)]
+    elif not sentences:
         safe, text = _quorum(nodes, losses, machine_name)
         sentences = [text]
     sentences += [context_limit_text(name(x), x.max_context, x.context_may_grow) for x in losses if x.max_context]
-    if any(each.same_tokens is False for each in losses):
+    if not is_embedding and any(each.same_tokens is False for each in losses):
         offers = who_can_serve(Need(model), nodes, desired).verifiers.values()
         sentences.append(engines_text(engine_name(offer.profile_text) for offer in offers))
     return {

@@ -111,7 +111,8 @@ def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: Desire
         if machine.holds is not None and count > layers:
             machine = replace(machine, holds=None)
         machine = replace(machine, context=offered_context(peer.hello, desired.model))
-        if machine.holds is not None or machine.keeps or Role.VOTER in peer.hello.roles:
+        takes_others = bool(peer.report and peer.report.node and peer.report.node.pinned) and not machine.fixed
+        if machine.holds is not None or machine.keeps or takes_others or Role.VOTER in peer.hello.roles:
             machines.append(machine)
     if failures := [failure for each in sorted(machines, key=lambda x: x.id) for failure in each.failures]:
         machines = [replace(x, failures=tuple(each for each in failures if each.node == x.id)) for x in machines]
@@ -124,7 +125,7 @@ def offered_context(hello: m.Hello, model: str | None) -> int:
 
 
 def has_on_disk(node: m.NodeReport, name: str) -> bool:
-    return any(each.name == name and each.state == ModelState.STORED for each in node.models)
+    return any(each.name == name and each.state in (ModelState.STORED, ModelState.EMBEDDING) for each in node.models)
 
 
 def member_machine(node_id: str, peer: Peer, record: m.ModelReport) -> Machine:
@@ -136,11 +137,11 @@ def member_machine(node_id: str, peer: Peer, record: m.ModelReport) -> Machine:
         held = PooledSpan(span)
     # Its operator's choices concern its own model. With pinned roles, a verifier may also load others whole.
     is_own = node.desired is not None and node.desired.name == record.name
-    is_fixed = bool(node.pinned) and (is_own or Role.VERIFIER not in peer.hello.roles)
+    is_fixed = bool(node.pinned) and (is_own or not (record.embedding or Role.VERIFIER in peer.hello.roles))
     pool, capacity = None if peer.limited else record.pool, None
     if room := record.room:
         parts = (0, 0, None) if node.pinned and not is_own else (room.head, room.stage, pool)
-        capacity = ModelCapacity(bool(room.whole), *parts, share=(room.share_ppm or 0) / 1e6)
+        capacity = ModelCapacity(bool(room.whole), *parts, (room.share_ppm or 0) / 1e6, (room.gpu_ppm or 0) / 1e6)
     is_member = isinstance(held, PooledSpan)
     return Machine(
         node_id,

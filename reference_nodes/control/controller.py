@@ -37,6 +37,7 @@ from reference_nodes.control.local_models import (
     MODEL_ERRORS,
     embedding_models,
     identify,
+    in_thread,
     is_obtainable,
     on_disk,
     weights_ids,
@@ -46,7 +47,7 @@ from reference_nodes.control.model_status import stranded_models
 from reference_nodes.control.options import change_options
 from reference_nodes.control.pool_status import gain_text
 from reference_nodes.control.reconciler import ROLE_LINGER_S, Reconciler
-from reference_nodes.control.runner import Runner, in_thread
+from reference_nodes.control.runner import Runner
 from reference_nodes.control.saved_state import SavedState, load_state, save_state
 from reference_nodes.control.settings import UpSettings
 from reference_nodes.control.settings_file import FILE as SETTINGS_FILE
@@ -138,7 +139,8 @@ class Controller:
 
     async def attach(self, node: Node) -> None:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
-        self._node, self.runner = node, Runner(node, self._settings.compute, self._notify)
+        self._node = node
+        self.runner = Runner(node, self._settings.compute, self._notify, lambda x: x in self.state.embedding_names)
         await self._synchronize_settings()  # No request may be served without them.
         self.state.named_settings = node.reports.named_settings
         locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
@@ -214,6 +216,7 @@ class Controller:
         active = {
             name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
         }
+        active |= node.embeddings.pop_used() if node.embeddings else set()
         head = head_report(verifiers.values())
         seen = node.hello, node.reports.peers(), node.has_active_sessions(), frozenset(active), tuple(node.asks), head
         return e.Observed(*seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
@@ -240,6 +243,9 @@ class Controller:
         self._document = None
         for action in self._reconciler.handle(event, trio.current_time()):
             self._perform(action)
+        if self._node.embeddings:  # A load may have been cancelled just after it had finished.
+            assigned = [name for name, each in self.state.placements.items() if each.assigned_span]
+            self._node.embeddings.retain({*assigned, *(each.source.name for each in self.state.models)})
         own = {"state-not-saved": self._save_problem, "model-settings-invalid": self._settings_problem}
         for code, problem in (status.problems(self.state) | own).items():
             if problem is None:
@@ -346,9 +352,9 @@ class Controller:
 
         def scan(named: dict[str, str], known: dict[str, str]) -> e.DiskScanned:
             found = on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
-            own = (name for name in found if parse_name(name.removesuffix(Q4)) is None)
-            private = frozenset(name for name in own if not is_shared(found[name]))
-            embedding = embedding_models() if self._node.weights.embed else ()
+            embedding = embedding_models() if self._node.embeddings and not self._settings.limited else ()
+            own = (name for name in (*found, *embedding) if parse_name(name.removesuffix(Q4)) is None)
+            private = frozenset(name for name in own if not is_shared(found.get(name, name)))
             return e.DiskScanned(found, private, weights_ids(found), embedding)
 
         last = None

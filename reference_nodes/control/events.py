@@ -49,6 +49,12 @@ class Source:
     """whether its weights are local or downloadable; otherwise only its tokenizer is"""
 
 
+EMBEDDER = Role.CLIENT
+"""The role of a loaded embedding model. It runs beside the HTTP API, and changes nothing in HELLO."""
+SERVING = (Role.VERIFIER, EMBEDDER)
+"""The roles of the models that respond to requests."""
+
+
 @dataclass(frozen=True, slots=True)
 class Model:
     """A model in this machine's memory."""
@@ -62,6 +68,8 @@ class Model:
     vocabulary: bytes = b""
     context: int | None = None
     """the context length from `dsdp set` with which it was loaded"""
+    gpu_share: float = 0.0
+    """the fraction of the dedicated GPUs' memory that it takes"""
 
 
 # ---------------------------------------------------------------- requests: each is answered by one Done
@@ -151,6 +159,8 @@ class Fetch:
     span: Span
     name: str = ""
     """the target under whose name the progress is reported"""
+    weights: str = ""
+    """see :class:`ProbeMemory`"""
 
 
 @dataclass(frozen=True, eq=False)

@@ -29,7 +29,7 @@ from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, RoleAssignme
 from reference_nodes.control.benchmark import forward_here
 from reference_nodes.control.draft_results import DraftResults
 from reference_nodes.control.layer_assignment import add_standby_layers, assign_missing_layers, describe_layers
-from reference_nodes.control.local_models import find_on_peers, is_portable_name, source_at
+from reference_nodes.control.local_models import find_on_peers, in_thread, is_portable_name, source_at
 from reference_nodes.control.pool_start import fetch_model_or_layers, is_probing, join_pool, measure_link
 from reference_nodes.control.pool_status import pool_reason
 from reference_nodes.control.prefill_assist import add_prefill_layers, prefill_hint
@@ -41,7 +41,6 @@ from reference_nodes.control.probing import (
     linked_client,
     served_by_cluster,
 )
-from reference_nodes.control.runner import in_thread
 from reference_nodes.control.saved_state import SavedState
 from reference_nodes.control.settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control.startup import LOAD_ERRORS, changed_options

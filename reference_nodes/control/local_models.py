@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
+from typing import TypeVar
+
+import trio
 
 from dsdpmodels import _model_info
 from dsdpmodels._download import can_be_fetched, is_from_peers
@@ -39,6 +43,21 @@ from reference_nodes.runtime.offers import short
 
 MODEL_ERRORS = (ModelError, BackendError, OSError)
 """The errors that locating, downloading and loading a model can raise."""
+
+log = logging.getLogger("dsdp.up")
+
+T = TypeVar("T")
+
+
+async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Run a blocking call, and abandon it if cancelled. Raises ModelError for any failure."""
+    try:
+        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
+    except Exception as error:  # An engine may fail in any way on one model, and the node serves others too.
+        log.info("%s failed", function, exc_info=True)
+        raise ModelError(
+            str(error) if isinstance(error, MODEL_ERRORS) else f"{type(error).__name__}: {error}"
+        ) from error
 
 
 def source_at(location: str) -> Source:
@@ -139,8 +158,8 @@ def embedding_models() -> tuple[str, ...]:
     for model in stored_models():
         with suppress(*MODEL_ERRORS):
             model.check_engine()
-            found.append(short(model.name))
-    return tuple(found)
+            found.append(model.name)
+    return tuple(name for name in found if short(name) == name)
 
 
 def weights_ids(locations: Mapping[str, str]) -> dict[str, bytes]:
@@ -176,6 +195,15 @@ def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
     return replace(model, unloaded=True).need().system_bytes
 
 
+def gpu_share_of(files: ModelFiles, compute: Compute) -> float:
+    """Return the fraction of the dedicated GPUs' memory that a whole model takes. Raises :data:`MODEL_ERRORS`."""
+    model = replace(estimate_from_headers(files, files.name, compute=compute), unloaded=True)
+    choice = model.choice() if model.weights else None
+    if choice is None or choice.need is None or choice.card is None or choice.card.shared:
+        return 0.0
+    return choice.need.gpu_bytes / max(choice.card.usable, 1)
+
+
 def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
     """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
 
@@ -186,7 +214,10 @@ def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
     needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
     share = needed / max(capacity(), 1)
     if share <= 1:
-        return ModelCapacity(whole=True, share=share), 1
+        gpu_share = 0.0
+        with suppress(*MODEL_ERRORS):  # Without its headers, the share is known once it is loaded.
+            gpu_share = gpu_share_of(locate_some(model), compute)
+        return ModelCapacity(whole=True, share=share, gpu_share=gpu_share), 1
     try:
         files = _headers(model)
         if files.path is not None and choose(files, compute, in_part=True).engine == LLAMA_CPP:

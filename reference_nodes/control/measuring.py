@@ -25,7 +25,7 @@ def is_probe_due(state: NodeState, placement: ModelPlacement) -> bool:
         return False
     machines, layers = state.machines(placement)
     is_served, is_free = answers(machines, layers), placement.assigned_span is None
-    if not (wanted.is_standing or not is_free or placement.name in state.disk):
+    if not (wanted.is_standing or not is_free or state.has_files(placement.name)):
         # A machine without the files asks its peers about a model only if it may have to help with it.
         sources = [*state.records(placement.name).values(), *(x for y in state.leaving_members for x in records_in(y))]
         has_source = any(x.name == placement.name and x.stored and x.room is not None for x in sources)
@@ -64,11 +64,12 @@ def probe_memory(state: NodeState, placement: ModelPlacement) -> Steps[None]:
     is_whole = placement.assigned_span == ALL
     capacity, layers, stored, weights, unfit = ModelCapacity(is_whole), 1, is_whole, "", ""
     is_placed = (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts
+    is_placed |= name in state.embedding_models  # It needs no role.
     known = name in state.saved.sources or name in state.disk
     try:
         if shard and is_whole:
             *_, memory, _ = yield e.EstimateSize(None)
-            capacity = replace(capacity, share=shard.size / memory if memory > 0 else 0.0)
+            capacity = replace(capacity, share=shard.size / memory if memory > 0 else 0.0, gpu_share=shard.gpu_share)
         elif is_placed:
             capacity, layers, stored, weights = yield e.ProbeMemory(location, known, wanted)
             if capacity != ModelCapacity() and wanted not in ("", weights):
@@ -79,7 +80,7 @@ def probe_memory(state: NodeState, placement: ModelPlacement) -> Steps[None]:
         capacity, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
         if unfit != placement.load_blocker:
             state.notify(f"note: this machine cannot serve {name}: {error}")
-    if is_placed and not unfit and state.settings.can_pool:
+    if is_placed and not unfit and state.settings.can_pool and name not in state.embedding_names:
         forced = state.settings.pool == "always"
         request = e.ProbePool(name, location, known, capacity.whole, placement.probed_for_pool, forced)
         fit, placement.pool_blocker = yield request

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsdproto.registry import ModelState, Role
+from dsdproto.registry import ModelState
 from reference_nodes.cluster.availability import Need, can_get_files, shares, who_can_serve
 from reference_nodes.cluster.model_reports import record_of
 from reference_nodes.cluster.placement import Machine, answers
 from reference_nodes.cluster.placement.model_set import Priority
 from reference_nodes.cluster.survival import Names, survival
+from reference_nodes.control.events import EMBEDDER, SERVING
 from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.planning import is_swapped_out
 from reference_nodes.control.state import NodeState
@@ -25,7 +26,7 @@ def _describe(state: NodeState, placement: ModelPlacement, machine_name: Names) 
     name, wanted, nodes = placement.name, state.wanted_models[placement.name], state.nodes()
     machines, layers = state.machines(placement)
     version = wanted.version if wanted.is_standing else None
-    if name in state.offers() and answers(machines, layers):
+    if (name in state.offers() or name in state.embedding_names) and answers(machines, layers):
         condition, reason = "loaded", None
     elif reason := state.why_no_memory(name) or who_can_serve(Need(name), nodes, version).diagnosis(machine_name):
         condition = "unavailable"
@@ -74,7 +75,7 @@ def stranded_models(state: NodeState) -> dict[str, int | None]:
     """
     others, result = state.peer_members(), dict[str, int | None]()
     peers = [each for each in state.snapshot.peers if not (each.report and each.report.leaving)]
-    for name in (each.source.name for each in state.models_for(Role.VERIFIER) if others):
+    for name in (each.source.name for each in state.models_for(*SERVING) if others):
         version = state.wanted_models[name].version if state.is_standing(name) else None
         rest = who_can_serve(Need(name), peers, version)
         records = [each for x in others.values() if not x.pinned and (each := record_of(x, name))]
@@ -85,4 +86,5 @@ def stranded_models(state: NodeState) -> dict[str, int | None]:
             is_probing = any(each.room is None for each in records) and shares(state.report(), name)
             result[name] = 0 if is_probing else None
     elsewhere = {x.name for each in others.values() for x in each.models if x.state == ModelState.EMBEDDING}
+    elsewhere |= {each.source.name for each in state.models_for(EMBEDDER)}
     return result | {name: None for name in state.embedding_models if others and name not in elsewhere}

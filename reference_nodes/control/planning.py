@@ -15,6 +15,7 @@ from reference_nodes.cluster.model_reports import records_in
 from reference_nodes.cluster.placement import GRACE, SETTLE, answers
 from reference_nodes.cluster.placement.model_set import Demand, Priority, allot
 from reference_nodes.cluster.view import ALL
+from reference_nodes.control.events import EMBEDDER, SERVING
 from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.state import ACTIVE_S, NodeState
 
@@ -27,9 +28,9 @@ QUEUE_DELAY_S = 5.0
 def track_models(state: NodeState) -> None:
     """Update how much each model is needed here, and keep a record for each that is wanted or loaded."""
     _resolve_names(state)
-    state.idle_timers.track(model.source.name for model in state.models_for(Role.VERIFIER))
+    state.idle_timers.track(model.source.name for model in state.models_for(*SERVING))
     state.idle_timers.apply(state.now, state.snapshot.peers, state.snapshot.keep_alive)
-    for model in state.models_for(Role.VERIFIER, Role.STAGE):
+    for model in state.models_for(*SERVING, Role.STAGE):
         if model.source.name not in state.placements:
             state.track(DesiredModel(0, model.source.name, model.source.weights))
     members = state.peer_members().values()
@@ -57,16 +58,18 @@ def track_models(state: NodeState) -> None:
 
 
 def _resolve_names(state: NodeState) -> None:
-    """Find the names that share weights, and the settings of each set of weights."""
+    """Find the embedding models, the names that share weights, and the settings of each set of weights."""
+    reports = [*state.peer_members().values(), *state.leaving_members]
+    remote = {each.name for report in reports for each in report.models if each.state == ModelState.EMBEDDING}
+    loaded = {model.source.name for model in state.models_for(EMBEDDER)}
+    state.embedding_names = frozenset({*state.embedding_models, *loaded, *remote} - {*state.disk, state.default.name})
     if not (state.named_settings or state.weights_ids):
         state.variants, state.model_settings = {}, {}
         return
     models = [model for report in state.members().values() for model in report.models]
     known = {*state.disk, *filter(None, [state.model]), *(each.name for each in models)}
     state.variants = variants_in(models, state.model)
-    found = settings_by_model(state.named_settings, sorted(known), state.variants)
-    embedding = {each.name for each in models if each.state == ModelState.EMBEDDING}
-    state.model_settings = {name: each for name, each in found.items() if name not in embedding}
+    state.model_settings = settings_by_model(state.named_settings, sorted(known), state.variants)
 
 
 def _digests(placement: ModelPlacement) -> list[str]:
@@ -75,7 +78,7 @@ def _digests(placement: ModelPlacement) -> list[str]:
 
 def _use(state: NodeState, placement: ModelPlacement) -> ModelUse:
     name, shard = placement.name, state.loaded_shard(placement)
-    if shard is None or shard.role != Role.VERIFIER:
+    if shard is None or shard.role not in SERVING:
         # A client that has timed out will try again, so a load that has begun is finished.
         is_loading = placement.load_started or (placement.assigned_span is not None and placement.fetched is None)
         return ModelUse.IDLE if is_loading and placement.assigned_span != (shard and shard.span) else ModelUse.NONE

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -16,6 +15,7 @@ from dsdpmodels._download import download, obtain_layers
 from dsdpmodels._head_selection import fetch_head
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.compute import Compute
+from dsdpmodels.embedding import copy_from_peers
 from dsdpmodels.files import _served_names
 from dsdpmodels.files.models_store import locate, locate_some
 from dsdpmodels.files.scratch import Say, silent
@@ -31,11 +31,13 @@ from reference_nodes.control import events as e
 from reference_nodes.control.draft_monitor import _better_drafter
 from reference_nodes.control.draft_results import DraftResults
 from reference_nodes.control.drafting import FALLBACK_DRAFTER
+from reference_nodes.control.embedding_runner import EmbeddingRunner
 from reference_nodes.control.loaded_models import Loaded, LoadedModels, collect, name_of, role_of
 from reference_nodes.control.local_models import (
-    MODEL_ERRORS,
     bytes_of,
     find_on_peers,
+    gpu_share_of,
+    in_thread,
     is_obtainable,
     is_outdated,
     is_portable_name,
@@ -50,21 +52,6 @@ from reference_nodes.runtime.guarded import Guarded
 from reference_nodes.runtime.offers import LoadedTarget, load_drafter, load_verifier
 from reference_nodes.runtime.stage_loading import LoadedHead, LoadedStage, is_pooled, load_layer_range
 
-log = logging.getLogger("dsdp.up")
-
-T = TypeVar("T")
-
-
-async def in_thread(function: Callable[..., T], *arguments: object) -> T:
-    """Run a blocking call, and abandon it if cancelled. Raises ModelError for any failure."""
-    try:
-        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
-    except Exception as error:  # An engine may fail in any way on one model, and the node serves others too.
-        log.info("%s failed", function, exc_info=True)
-        raise ModelError(
-            str(error) if isinstance(error, MODEL_ERRORS) else f"{type(error).__name__}: {error}"
-        ) from error
-
 
 class Runner:
     """Does the I/O for the state machine of ``dsdp up``: measures the machine, and downloads, loads and swaps models.
@@ -72,9 +59,10 @@ class Runner:
     A newly loaded model is *staged*: it waits in memory until a `Switch` request starts serving it, or it is discarded.
     """
 
-    def __init__(self, node: Node, compute: Compute, say: Say) -> None:
+    def __init__(self, node: Node, compute: Compute, say: Say, is_embedding: Callable[[str], bool]) -> None:
         self._node, self._compute, self._report = node, compute, say
         self.models = LoadedModels(node)
+        self._embeddings = EmbeddingRunner(node, is_embedding)
         self.activities: dict[e.Request, str] = {}
         """downloads and loads in progress, as display text"""
         self.downloaded: dict[str, int] = {}
@@ -83,9 +71,18 @@ class Runner:
 
     async def run(self, request: e.Request) -> Any:
         """Return the result that the request's class describes. Raises ModelError."""
-        compute = self._compute
+        compute, embeddings = self._compute, self._embeddings
         try:
             match request:
+                case e.ProbeMemory(name, _, weights) if embeddings.is_embedding(name):
+                    return await in_thread(embeddings.probe, name, weights)
+                case e.EstimateSize(str(name)) if embeddings.is_embedding(name):
+                    return await in_thread(lambda: (embeddings.size(name), capacity(), draft_budget()))
+                case e.Load(name) if embeddings.is_embedding(name):
+                    self._announce(request, f"loading {name}")
+                    return await embeddings.load(request)
+                case e.Switch(drop, add) if any(each and each.role == e.EMBEDDER for each in (*drop, add)):
+                    return await embeddings.switch(request)
                 case e.ProbeMemory(location, trusted, weights):
                     return await in_thread(self._probe, location, trusted, weights)
                 case e.ProbePool():
@@ -103,7 +100,6 @@ class Runner:
                     self._announce(
                         request, f"loading layers {first} to {end - 1} of {name}" if end else f"loading {name}"
                     )
-                    await self._release_embeddings(request)
                     return replace(await self._stage(partial(self._load, request), request.location), context=context)
                 case e.LoadDrafter(location, target):
                     return await self._stage(partial(load_drafter, location, target, compute=compute), location)
@@ -137,7 +133,8 @@ class Runner:
         span = PooledSpan(span) if is_pooled(loaded) else span
         source = e.Source(location, name_of(loaded), "" if role == Role.DRAFTER else weights_at(location))
         size = bytes_of(loaded.files, self._compute) if span == ALL else 0
-        return e.Model(source, role, span, size, offer.vocabulary_digest)
+        gpu_share = gpu_share_of(loaded.files, self._compute) if size else 0.0
+        return e.Model(source, role, span, size, offer.vocabulary_digest, gpu_share=gpu_share)
 
     async def check_up_to_date(self, model: e.Model) -> None:
         """Raise ModelError if a loaded model differs from the files that its name now resolves to."""
@@ -199,11 +196,14 @@ class Runner:
             self.activities[request] = f"downloading {model}: {step}{100 * done // max(total, 1)} %"
             self.downloaded[request.name] = min(1000 * done // max(total, 1), 1000)
 
-        if await in_thread(is_here, model):
+        is_embedding = self._embeddings.is_embedding(model)
+        if await in_thread(self._embeddings.is_here if is_embedding else is_here, model):
             return
         self._announce(request, f"downloading {model}")
         try:
-            if request.span == ALL:
+            if is_embedding:
+                await in_thread(copy_from_peers, model, request.weights, progress)
+            elif request.span == ALL:
                 await in_thread(download, model, progress, self._report)
                 await in_thread(lambda: fetch_head(locate(model), self._compute, progress, self._report, new=True))
             else:
@@ -212,13 +212,6 @@ class Runner:
         finally:
             cancelled.set()
             self.downloaded.pop(request.name, None)
-
-    async def _release_embeddings(self, request: e.Load) -> None:
-        """Unload the idle embedding models whose memory a target needs. Layers may need all that is free."""
-        if self._node.release_embeddings and self._node.embedding_contexts():
-            is_whole = request.span == ALL
-            size = await in_thread(lambda: bytes_of(locate(request.location), self._compute)) if is_whole else inf
-            await self._node.release_embeddings(size)
 
     def _load(self, request: e.Load) -> Loaded:
         loaded: Loaded

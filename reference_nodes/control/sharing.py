@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels import embedding
 from dsdpmodels._download import is_from_peers
 from dsdpmodels._head_selection import shared_head
 from dsdpmodels._vision import shared_encoder
@@ -140,8 +141,16 @@ class Sharing:
                 known += [*link.listens, link.address] if link.dialer else link.listens
         return list(filter(None, map(peer_address, known)))
 
+    def _require_consent(self, state: NodeState, use: str, location: str) -> None:
+        if not may_share(self._directory, state.settings, use, location):
+            raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
+
     def _lookup(self, state: NodeState, name: str) -> SharedModel | None:
         """Return the served model that a peer names (clause WT-2). Raises ModelError if consent is missing."""
+        if name in state.embedding_models and name in state.wanted_models:
+            model = embedding.find_model(name, embedding.stored_models())
+            self._require_consent(state, TARGET, name)
+            return model and SharedModel(name, embedding.shared_files(model), is_target=True)
         # A later entry wins, so a target that also drafts counts as a target.
         served = [(each.source.name, each.source.location, DRAFT) for each in state.models_for(Role.DRAFTER)]
         served += [
@@ -159,8 +168,7 @@ class Sharing:
             files = locate_some(location)
         except MODEL_ERRORS:  # It has not been downloaded yet.
             return None
-        if not may_share(self._directory, state.settings, use, location):
-            raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
+        self._require_consent(state, use, location)
         is_target = use == TARGET or found in [each.removesuffix(Q4) for each in state.wanted_models]
         if files.path is None:
             return None

@@ -113,6 +113,9 @@ class NodeState:
         self.variants: Mapping[str, str] = {}
         """for a name whose weights are served under another, that name"""
         self.embedding_models: tuple[str, ...] = ()
+        """the names of those on this machine's disk"""
+        self.embedding_names: frozenset[str] = frozenset()
+        """the same for the whole cluster, without names that mean a target here"""
         self.named_settings: Mapping[str, ModelSettings] = {}
         """what `dsdp set` has given each name"""
         self.model_settings: Mapping[str, list[ModelSettings]] = {}
@@ -232,6 +235,10 @@ class NodeState:
         """Return where this machine looks for a model."""
         return self.saved.sources.get(name) or self.disk.get(name) or name
 
+    def has_files(self, name: str) -> bool:
+        """Return whether a target or an embedding model was on the disk at the last scan."""
+        return name in self.disk or name in self.embedding_models
+
     def models_for(self, *roles: Role) -> list[Model]:
         """Return the loaded models that run in any of these roles."""
         return [model for model in self.models if model.role in roles]
@@ -279,7 +286,13 @@ class NodeState:
         layers = head.layers if head and head.model == name and shard else placement.layers
         # A machine with pinned roles is not probed. Its files still matter, as a source for the others.
         is_unprobed = (pinned and name not in self.private) or (room is None and not placement.version.stamp)
-        ppm = min(round(placement.capacity.share * 1e6), m.U32) if placement.capacity else 0
+        fit = None
+        if room:
+            own = placement.capacity or room
+            ppm, gpu_ppm = (min(round(share * 1e6), m.U32) for share in (own.share, own.gpu_share))
+            fit = m.MemoryFit(
+                whole=int(room.whole), head=room.head, stage=room.stage, share_ppm=ppm, gpu_ppm=gpu_ppm or None
+            )
         return m.ModelReport(
             name=name,
             layers=min(layers, MAX_LAYERS),
@@ -288,14 +301,15 @@ class NodeState:
             pooled=1 if isinstance(span, PooledSpan) else None,
             pool=room.pool if room else None,
             ready=int(span == (shard and shard.span)),
-            room=m.MemoryFit(whole=int(room.whole), head=room.head, stage=room.stage, share_ppm=ppm) if room else None,
-            stored=int(placement.stored or (is_unprobed and name in self.disk)),
+            room=fit,
+            stored=int(placement.stored or (is_unprobed and self.has_files(name))),
             forward_us=None if seconds is None else wire_us(seconds),
             use=int(placement.use),
             used=placement.used,
             pool_failures=tuple(map(failure_to_wire, placement.pool_failures.active)),
             prepared=tuple(placement.prepared_span or ()),
             downloaded=self.snapshot.downloaded.get(name),
+            embedding=1 if name in self.embedding_names else None,
         )
 
     def report(self) -> m.NodeReport:
@@ -344,12 +358,15 @@ class NodeState:
     def _local_models(self) -> tuple[m.LocalModel, ...]:
         failed = {name: LoadFailure(text, inf, None) for name in self.allotments if (text := self.why_no_memory(name))}
         failed |= self.failures
-        blocked = [x for x in self.placements.values() if x.load_blocker and (x.version.stamp or x.name in self.disk)]
+        blocked = [
+            x for x in self.placements.values() if x.load_blocker and (x.version.stamp or self.has_files(x.name))
+        ]
         failed |= {each.name: LoadFailure(each.load_blocker, inf, self.me) for each in blocked}
         nodes = {name: id_bytes(each.node) for name, each in failed.items() if each.node}
         states = [(name, ModelState.FAILED) for name in failed]
         loading = [name for name, x in self.placements.items() if x.assigned_span not in (None, self.loaded_span(x))]
         states += [(name, ModelState.LOADING) for name in loading]
+        states = [each for each in states if each[0] not in self.embedding_names]  # Clients would take it for a target.
         states += [(held_back, ModelState.DRAINING)] if (held_back := self.held_back_model()) else []
         for name in (model.source.name for model in self.models_for(Role.VERIFIER)):
             states.append((name, ModelState.ACTIVE if self.was_used(name, ACTIVE_S) else ModelState.LOADED))
@@ -360,6 +377,7 @@ class NodeState:
             # Placement downloads a model that is wanted without a request, so requests should wait for that too.
             standing = [x for name, x in self.placements.items() if self.is_standing(name) and not self.saved.rollback]
             fitting = [x for x in standing if x.capacity and x.capacity.whole and not self.saved.pinned]
+            fitting = [x for x in fitting if x.name not in self.embedding_names]
             names = dict.fromkeys([*self.disk, *(x.name for x in fitting if x.stored or self._can_get_files(x))])
             states += [(name, ModelState.STORED) for name in names if name not in failed and name not in served]
         states += [(name, ModelState.EMBEDDING) for name in self.embedding_models]
@@ -384,7 +402,7 @@ class NodeState:
         if allotment.kept:
             kept = " and ".join(allotment.kept)
             return f"it does not fit beside {kept}. Release that with `dsdp set {allotment.kept[0]} --forget keep`"
-        if allotment.fits or self.is_standing(name) or name not in self.disk:
+        if allotment.fits or self.is_standing(name) or not self.has_files(name):
             return ""
         return "the machines that can get its files together lack the memory for it. Add a machine, or use `:q4`"
 

@@ -6,6 +6,7 @@ carry out what :mod:`.planning` has decided.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf
 
 from dsdpmodels.base import ModelError
@@ -16,7 +17,7 @@ from reference_nodes.cluster.placement.machines import PooledSpan
 from reference_nodes.cluster.placement.model_set import fit_together
 from reference_nodes.cluster.view import ALL
 from reference_nodes.control import pool_forming
-from reference_nodes.control.events import Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
+from reference_nodes.control.events import SERVING, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.control.model_placement import ModelPlacement
 from reference_nodes.control.planning import is_evicted
 from reference_nodes.control.state import NodeState
@@ -44,7 +45,7 @@ def fetch_assigned_layers(state: NodeState, placement: ModelPlacement) -> Steps[
         return (yield from pool_forming.prepare(state, placement, span))
     try:
         if span is not None:
-            yield Fetch(state.location(placement.name), span, placement.name)
+            yield Fetch(state.location(placement.name), span, placement.name, placement.version.weights)
     except ModelError as error:
         _give_up(state, placement, error)
         return False
@@ -74,6 +75,8 @@ def load_assigned_layers(state: NodeState, placement: ModelPlacement) -> Steps[N
             placement.load_started, began_at = True, state.now
             model = yield Load(name, state.location(name), span, state.context_of(name))
             placement.load_s = state.now - began_at
+            if placement.capacity and span == ALL:  # The probe may have had no headers.
+                placement.capacity = replace(placement.capacity, gpu_share=model.gpu_share)
             yield from install(state, model, force=placement.urgent and state.is_standing(name))
             if state.loaded_span(placement) is None and placement.assigned_span == span:
                 raise ModelError("cannot load the model: its files have changed since they were checked")
@@ -110,7 +113,7 @@ def _make_room(state: NodeState, placement: ModelPlacement) -> Steps[None]:
             raise ModelError(f"no free memory for it: {name} was busy for {EVICTION_TIMEOUT_S:.0f} s")
         owner = next((each for each in state.placements.values() if state.loaded_shard(each) == victim), None)
         idle_s = min(max(owner.load_s if owner else inf, MIN_IDLE_S), EVICTION_DELAY_S)
-        if victim.role == Role.STAGE or (victim.role == Role.VERIFIER and state.was_used(name, idle_s)):
+        if victim.role == Role.STAGE or (victim.role in SERVING and state.was_used(name, idle_s)):
             is_due = victim.role == Role.STAGE or state.reached(drain_at)
             unloaded = is_due and (yield from _drain(state, victim, end))
         else:
@@ -174,7 +177,7 @@ def fits(loaded: list[Model], size: float, capacity: int) -> bool:
 def outdated(state: NodeState) -> list[Model]:
     """Return the loaded targets whose name now means other weights, or another context length."""
     current = [state.loaded_shard(each) for each in state.placements.values()]
-    return [each for each in state.models_for(Role.VERIFIER, Role.STAGE) if each not in current]
+    return [each for each in state.models_for(*SERVING, Role.STAGE) if each not in current]
 
 
 def replaced(state: NodeState) -> Model | None:

@@ -49,8 +49,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     port = listeners[0].socket.getsockname()[1]
     address = _address(options.host, port)
     node.api = f"{address}/v1"
-    node.embedding_contexts = lambda: {each.name: each.limits.max_tokens for each in service.embeddings.loaded()}
-    node.release_embeddings = service.embeddings.release
+    node.embeddings = service.embeddings
     node.weights.embed = service.peer_embeddings.respond
     if guests is not None:
         guests.open()

@@ -13,10 +13,11 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.embedding import EmbeddingModel, Embeddings
 from dsdpmodels.embedding._limits import Limits
 from reference_nodes.http.base import embedding_pool
-from reference_nodes.http.base.embedding_pool import TURN_TEXTS, EmbeddingPool
+from reference_nodes.http.base.embedding_pool import TURN_TEXTS, EmbeddingPool, NotHeld
 from tests.support.live_nodes import in_trio
 
-A, B, BROKEN = (EmbeddingModel(name, Path(name), 0, 0) for name in "abc")
+WORKING_BYTES = 1000
+A, B, BROKEN = (EmbeddingModel(name, Path(name), 0, 0, Limits(working_bytes=WORKING_BYTES)) for name in "abc")
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ def fake(monkeypatch):
     FakeProcess.log = []
     FakeProcess.loads = []
     monkeypatch.setattr(embedding_pool, "EncoderProcess", FakeProcess)
-    monkeypatch.setattr(embedding_pool, "MAX_LOADED", 1)
+    monkeypatch.setattr(embedding_pool.memory, "free_bytes", lambda: A.memory_bytes + WORKING_BYTES // 2)  # Fits one.
     monkeypatch.setattr(EmbeddingModel, "check_engine", lambda self: None)
     yield FakeProcess
     FakeProcess.may_reply.set()
@@ -96,7 +97,6 @@ async def test_failed_load_is_reported_and_retried(fake):
 
 @in_trio
 async def test_admission_reserves_memory_for_the_full_context(fake, monkeypatch):
-    monkeypatch.setattr(embedding_pool, "MAX_LOADED", 2)
     monkeypatch.setattr(embedding_pool.memory, "free_bytes", lambda: 4 << 30)
     first, second, huge = (EmbeddingModel(str(n), A.path, 0, 0, Limits(working_bytes=n << 30)) for n in (2, 3, 4))
     fake.may_reply.set()
@@ -110,19 +110,18 @@ async def test_admission_reserves_memory_for_the_full_context(fake, monkeypatch)
 
 
 @in_trio
-async def test_embedding_models_and_targets_free_memory_for_each_other(fake, monkeypatch):
-    targets = ["older", "newer"]
-
-    async def evict_target():
-        return bool(targets.pop(0))
-
-    monkeypatch.setattr(embedding_pool.memory, "free_bytes", lambda: 0 if "older" in targets else 4 << 30)
+async def test_a_held_model_leaves_only_when_the_planner_releases_it(fake):
     fake.may_reply.set()
     async with trio.open_nursery() as workers:
-        pool = EmbeddingPool(workers, Compute(), evict_target)
-        await pool.embed(A, ["text"], True)
-        assert targets == ["newer"]
-        await pool.release(3 << 30)
-        assert list(pool.loaded()) == [A]
-        await pool.release(5 << 30)
+        pool = EmbeddingPool(workers, Compute())
+        with pytest.raises(NotHeld):
+            await pool.embed(A, ["text"], True, if_held=True)
+        await pool.hold(A)
+        pool.keep_alive(A.name, 0)
+        with pytest.raises(ModelError, match="free memory"):
+            await pool.embed(B, ["text"], True)
+        await pool.hold(B)
+        assert (list(pool.loaded()), pool.pop_used(), pool.pop_used()) == ([A, B], {"a", "b"}, set())
+        assert await pool.release(A.name) and list(pool.loaded()) == [B]
+        pool.retain([])
         assert not pool.loaded()

@@ -24,6 +24,8 @@ from dsdpmodels.llamacpp._placement import Weights
 from dsdpmodels.llamacpp.devices import choose_gpus
 from dsdpmodels.llamacpp.library import load_library
 from dsdpsystem import _memory
+from reference_nodes.cluster.placement import Machine, model_set
+from reference_nodes.cluster.placement.model_set import Priority, allot
 from reference_nodes.control.local_models import room_for
 from tests.models.popular_gguf import popular_gguf
 from tests.models.sparse_gguf import sparse_gguf
@@ -138,6 +140,17 @@ def test_placement_needs_system_memory_for_a_shared_gpu(monkeypatch, machine, ti
     (gpu,) = install(monkeypatch, MockGpu(GIB, **device))
     machine(GIB, memory.PROGRAM_BYTES + tiny_model.stat().st_size // 2)
     assert room_for(str(tiny_model), Compute(device="mps" if gpu.is_metal else "cuda"))[0].whole == is_whole
+
+
+@pytest.mark.parametrize(("gpu_bytes", "num_loaded"), [(48 * MIB, 1), (4 * GIB, 2)])
+def test_models_take_turns_on_a_gpu_that_holds_only_one(monkeypatch, machine, tiny_model, gpu_bytes, num_loaded):
+    install(monkeypatch, MockGpu(gpu_bytes, computes=False))
+    machine(64 * GIB, 64 * GIB)
+    room, _ = room_for(str(tiny_model), ALONE)
+    loaded = model_set.Demand("a", [Machine("one", (0, 1), True, room, stored=True)], 1, Priority.IDLE)
+    requested = model_set.Demand("b", [Machine("one", room=room, stored=True)], 1, Priority.AWAITED, is_required=True)
+    result = allot([loaded, requested])
+    assert result["b"].is_placed and sum(each.is_placed for each in result.values()) == num_loaded
 
 
 def test_a_loaded_model_does_not_change_the_machines_capacity(monkeypatch, machine, tiny_model):

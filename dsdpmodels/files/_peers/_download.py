@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
 from dsdpmodels.files._gguf.conversion_cache import DIGESTS_FILE, FORMAT, build_folder, read_metadata, write_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
+from dsdpmodels.files._hub.download import DownloadProgress
 from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, companion_path, find_part, part_path, peer_copy
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
@@ -94,6 +95,44 @@ def fetch_model(name: str, progress: Progress, say: Say) -> bool:
     return peer_copy(name) is not None
 
 
+def find_embedding_model(name: str, digest: str, progress: Progress) -> Mapping[str, PeerFile] | None:
+    """Return the files of an embedding model that peers share, or None. `digest`: as for `fetch_headers`."""
+
+    def is_wanted(manifest: Manifest) -> bool:
+        return digest in ("", model_digest(manifest).hex())
+
+    found = find_model(name, progress, is_wanted, embedding=True) if is_fetchable_name(name) else None
+    return found[1] if found else None
+
+
+def fetch_whole(name: str, files: Mapping[str, PeerFile], progress: Progress) -> bool:
+    """Download the files of a model that is never split, in one go. Return whether the store now has a copy."""
+    total = sum(each.known_size() for each in files.values())
+
+    def fill(work: Path) -> dict[str, Any]:
+        bar = DownloadProgress(progress, total)
+        for file, remote in files.items():
+            (work / file).parent.mkdir(parents=True, exist_ok=True)
+            with (work / file).open("w+b") as out:
+                remote.read_all(out, bar.show)
+            bar.finish(remote.known_size())
+        if "config.json" not in files:
+            return {"format": FORMAT, COPY_OF: name, "first": min(files)}
+        _check_index(name, work, [file for file in files if is_weight_file(file) and "/" not in file])
+        return {"format": FORMAT, COPY_OF: name}
+
+    with _downloading(name):
+        check_space(name, total, part_path(name).parent)
+        build_folder(part_path(name), fill)
+    return peer_copy(name) is not None
+
+
+def _check_index(name: str, folder: Path, weights: Iterable[str]) -> None:
+    """transformers would unpickle any other file that the index names."""
+    if set(weight_files(folder)) != {folder / file for file in weights}:
+        raise UnsupportedModel(f"{name}: the peer's weight files are not those that the model's index lists")
+
+
 def _finish(folder: Path, metadata: Mapping[str, Any], progress: Progress, say: Say) -> None:
     downloads = metadata["held"]
     missing = {file: gaps(0, (folder / file).stat().st_size, downloads[file]["ranges"]) for file in downloads}
@@ -119,9 +158,7 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
         if not weights:
             (work / INDEX).unlink(missing_ok=True)
             return {"format": FORMAT, TEXT_OF: name, "digests": [file.etag for file in files.values()]}
-        # transformers would unpickle any other file that the index names.
-        if set(weight_files(work)) != {work / file for file in downloads}:
-            raise UnsupportedModel(f"{name}: the peer's weight files are not those that the model's index lists")
+        _check_index(name, work, downloads)
         return metadata | {"held": downloads}
 
     folder = part_path(name)

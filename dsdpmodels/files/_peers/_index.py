@@ -35,8 +35,11 @@ def shared_files(folder: Path, gguf: Path | None) -> dict[str, Path]:
     text = {name: path for name, path in files.items() if not is_weight_file(name)}
     if PART_OF in read_metadata(folder):
         return text
-    if gguf is None:
-        return files
+    return files if gguf is None else text | gguf_shards(gguf)
+
+
+def gguf_shards(gguf: Path) -> dict[str, Path]:
+    """Return the shards of a GGUF file by their names in a manifest."""
     shards = [file.path for file in weights_in(gguf)]
     # With the hub's names, the hub can finish a download. A user's file may have any name, and Ollama's have no suffix.
     if hub := name_at(gguf):
@@ -44,7 +47,7 @@ def shared_files(folder: Path, gguf: Path | None) -> dict[str, Path]:
     else:
         first = f"model-00001-of-{len(shards):05}.gguf" if len(shards) > 1 else "model.gguf"
         first = read_metadata(gguf.parent).get("first", first)
-    return text | {name.as_posix(): path for name, path in zip(parts_of(Path(first)), shards, strict=True)}
+    return {name.as_posix(): path for name, path in zip(parts_of(Path(first)), shards, strict=True)}
 
 
 def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[ManifestEntry, bytes]:

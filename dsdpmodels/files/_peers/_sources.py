@@ -13,6 +13,7 @@ from time import monotonic, sleep
 from typing import BinaryIO
 
 from dsdpmodels.files._companion_names import PROCESSOR_FILES, without_companion
+from dsdpmodels.files._embedding import module_files
 from dsdpmodels.files._hub.cache import matching_files, parse_name
 from dsdpmodels.files._hub.client import OffsetCallback
 from dsdpmodels.files._hub.listing import TEXT_FILES
@@ -78,7 +79,12 @@ def use_peers(find: FindSources) -> Iterator[None]:
 
 
 def find_model(
-    name: str, progress: Progress, accept: Callable[[Manifest], bool] = lambda manifest: True, *, weights: bool = True
+    name: str,
+    progress: Progress,
+    accept: Callable[[Manifest], bool] = lambda manifest: True,
+    *,
+    weights: bool = True,
+    embedding: bool = False,
 ) -> tuple[str, dict[str, PeerFile]] | None:
     """Return a model's full name and its files by name, or None if no trusted peer has an acceptable manifest."""
     on_hub = name in PULLABLE or parse_name(without_companion(name)) is not None
@@ -89,7 +95,7 @@ def find_model(
         manifests = [source.manifest for source in sources if source.trusted]
         for manifest in filter(None, manifests):
             has_weights = any(is_weight_file(file.name) for file in manifest.files)
-            if has_weights == weights and _is_valid(manifest, name) and accept(manifest):
+            if has_weights == weights and _is_valid(manifest, name, embedding) and accept(manifest):
                 rates = {source: source.expected_rate for source in sources}
                 return manifest.model, {file.name: PeerFile(manifest.model, file, rates) for file in manifest.files}
         if None not in manifests:
@@ -101,7 +107,7 @@ def find_model(
         sleep(RETRY_S)
 
 
-def _is_valid(manifest: Manifest, name: str) -> bool:
+def _is_valid(manifest: Manifest, name: str, embedding: bool) -> bool:
     requested = parse_name(name)
     full = parse_name(manifest.model)
     abbreviated = (
@@ -113,8 +119,10 @@ def _is_valid(manifest: Manifest, name: str) -> bool:
     same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}
     # Any other JSON file could pose as the folder's metadata.
-    known = all(file in (*TEXT_FILES, INDEX, *PROCESSOR_FILES) or file.startswith(f"{TEMPLATES}/") for file in text)
-    if same and has_valid_names(manifest) and known and "config.json" in text:
+    allowed = (*TEXT_FILES, INDEX, *(module_files(text) if embedding else PROCESSOR_FILES))
+    known = all(file in allowed or file.startswith(f"{TEMPLATES}/") for file in text)
+    is_bare_gguf = embedding and all(file.name.endswith(".gguf") for file in manifest.files)
+    if same and has_valid_names(manifest) and known and (is_bare_gguf or "config.json" in text):
         return True
     log.warning("ignoring a peer's manifest for %s, because it names other files than a model has", name)
     return False

@@ -54,6 +54,8 @@ class ModelCapacity:
     """what it could contribute to a pool; None if it joins none"""
     share: float = field(default=0.0, compare=False)
     """the fraction of its memory that the whole model takes"""
+    gpu_share: float = field(default=0.0, compare=False)
+    """the same for the memory of its dedicated GPUs; 1 if the model fills them"""
 
     def takes(self, span: Span, layers: int) -> bool:
         """Return whether ``span`` fits, for a model with ``layers`` layers."""

@@ -72,6 +72,7 @@ class _Holding:
     span: Span
     share: float
     """fraction of the machine's memory"""
+    gpu_share: float
     is_part: bool
     is_loaded: bool
 
@@ -107,19 +108,22 @@ def allot(demands: Iterable[Demand]) -> dict[str, Allotment]:
 def _holding(machine: Machine, span: Span, layers: int, *, is_loaded: bool = False) -> _Holding:
     room, count = machine.room or ModelCapacity(), span[1] - span[0]
     if span == (0, layers):
-        return _Holding(span, min(room.share, 1.0), False, is_loaded)
+        return _Holding(span, min(room.share, 1.0), min(room.gpu_share, FULL_PART), False, is_loaded)
     if isinstance(span, PooledSpan):
         most = room.pool.stage if room.pool else 0
     else:
         most = 0 if room.whole else room.stage if span[0] else room.head
     share = max(room.share * count / layers, FULL_PART * count / most if most else 0.0)
-    return _Holding(span, min(share, FULL_PART), True, is_loaded)
+    on_gpu = room.pool.gpu_stage if room.pool and isinstance(span, PooledSpan) else 0
+    gpu_share = min(count / on_gpu, FULL_PART) if on_gpu else 0.0
+    return _Holding(span, min(share, FULL_PART), gpu_share, True, is_loaded)
 
 
 def _fit(holdings: Iterable[_Holding]) -> bool:
     """A node runs layers of at most one split model."""
     held = list(holdings)
-    return len(held) <= MAX_TARGETS and sum(x.is_part for x in held) < 2 and fit_together([each.share for each in held])
+    fits_memory = fit_together([x.share for x in held]) and fit_together([x.gpu_share for x in held if x.gpu_share])
+    return len(held) <= MAX_TARGETS and sum(x.is_part for x in held) < 2 and fits_memory
 
 
 class _Account:

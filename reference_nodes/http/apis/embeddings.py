@@ -130,18 +130,22 @@ class _Handler(ErrorFormat):
 
     async def _respond(self, body: bytes) -> Response:
         start_ns = time.monotonic_ns()
-        pool = self._service.embeddings
+        pool, cluster = self._service.embeddings, self._service.peer_embeddings
         truncates = self._service.options.truncate_embeddings
         request = await run_in_pool(pool_for(len(body)), partial(parse_request, self._endpoint, body, truncates))
         model = await self._find(request.model)
         load_ns = 0
         result = Embeddings(np.empty((0, request.dimensions or 0)), 0, False)
         try:
-            if isinstance(model, EmbeddingModel) and model not in pool.loaded():
-                model = await self._load(model) if request.texts or request.keep_alive_s != 0 else model
+            if isinstance(model, EmbeddingModel) and cluster.is_planned(model):
+                if model.name not in cluster.models():
+                    model.check_engine()
+                model = model.name
+            if request.texts or request.keep_alive_s != 0:
+                model = await self._load(model)
                 load_ns = time.monotonic_ns() - start_ns
             if request.texts and isinstance(model, str):
-                result = await self._service.peer_embeddings.embed(model, request.texts, request.truncate)
+                result = await cluster.embed(model, request.texts, request.truncate)
             elif request.texts and isinstance(model, EmbeddingModel):
                 result = await pool.embed(model, request.texts, request.truncate)
         except InputError as error:
@@ -173,14 +177,18 @@ class _Handler(ErrorFormat):
         headers = {IGNORED.decode(): _ignored_header(request.ignored).decode()} if request.ignored else None
         return Response(content, headers=headers, media_type="application/json")
 
-    async def _load(self, model: EmbeddingModel) -> EmbeddingModel | str:
-        """Load a model and return it. If it lacks memory or its engine here, return the name of a peer's copy."""
-        try:
-            await self._service.embeddings.embed(model, ["warm-up"], truncate=True)
-        except ModelError:
-            if model.name not in self._service.peer_embeddings.models():
-                raise
-            return model.name
+    async def _load(self, model: EmbeddingModel | str) -> EmbeddingModel | str:
+        """Load a model and return it. If it lacks memory or its engine here, return its name in the cluster."""
+        pool, cluster = self._service.embeddings, self._service.peer_embeddings
+        if isinstance(model, str):
+            await cluster.load(model)
+        elif model not in pool.loaded():
+            try:
+                await pool.embed(model, ["warm-up"], truncate=True)
+            except ModelError:
+                if model.name not in cluster.models():
+                    raise
+                return model.name
         return model
 
     async def _find(self, name: str) -> EmbeddingModel | str:
@@ -190,7 +198,7 @@ class _Handler(ErrorFormat):
         source = source_of(ModelName.parse(name), service.node.reports.named_settings) or name
         if model := await service.embeddings.find(source) or service.peer_embeddings.find(source):
             return model
-        usable: dict[str, EmbeddingModel | str] = {each: each for each in service.peer_embeddings.models()}
+        usable: dict[str, EmbeddingModel | str] = {each: each for each in sorted(service.peer_embeddings.models())}
         usable |= {each.name: each for each in await trio.to_thread.run_sync(stored_models) if not each.refusal}
         if is_placeholder(name) and len(usable) == 1:
             return usable.popitem()[1]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from math import inf
@@ -27,10 +27,13 @@ from reference_nodes.network.keep_alive import IdleTimers
 from reference_nodes.network.peer_reports import PeerReports
 from reference_nodes.text.models.on_demand import LOAD_TIMEOUT_S
 
-MAX_LOADED = 2
 TURN_TEXTS = 64
 TURN_CHARACTERS = 8192
 """Requests take turns of this size, so that a query does not wait for a whole batch of documents."""
+
+
+class NotHeld(ModelError):
+    """The planner has not placed a model on this machine, or has just evicted it."""
 
 
 @dataclass(eq=False)
@@ -54,13 +57,13 @@ class _Worker:
 class EmbeddingPool:
     """The embedding models that one node has loaded. Their processes end with `nursery`.
 
-    :param evict_target: unloads one idle chat model, and returns whether there was one.
+    Under ``dsdp up``, the planner decides which ones are *held*. Any other is loaded into free memory by its first
+    request, and expires when it is idle.
     """
 
-    def __init__(
-        self, nursery: trio.Nursery, compute: Compute, evict_target: Callable[[], Awaitable[bool]] | None = None
-    ) -> None:
-        self._evict_target = evict_target
+    def __init__(self, nursery: trio.Nursery, compute: Compute) -> None:
+        self._held: set[str] = set()
+        self._used: set[str] = set()
         self._nursery = nursery
         self._compute = compute
         self._workers: dict[EmbeddingModel, _Worker] = {}
@@ -70,7 +73,9 @@ class EmbeddingPool:
     def loaded(self) -> dict[EmbeddingModel, float]:
         """Return the loaded models, each with the seconds until it is unloaded."""
         return {
-            model: min(self._timers.keep_alive_s[model.name], worker.expiry.deadline - trio.current_time())
+            model: inf
+            if model.name in self._held
+            else min(self._timers.keep_alive_s[model.name], worker.expiry.deadline - trio.current_time())
             for model, worker in self._workers.items()
             if worker.loaded and not worker.expiry.cancel_called
         }
@@ -88,10 +93,31 @@ class EmbeddingPool:
         self._timers.restart(name, seconds, trio.current_time())
         self._schedule()
 
-    async def release(self, needed: float) -> None:
-        """Unload idle models until this many bytes are free."""
-        while memory.free_bytes() < needed and (idle := [x for x in self._workers.values() if not x.num_requests]):
-            await self._evict(min(idle, key=lambda each: each.expiry.deadline))
+    async def hold(self, model: EmbeddingModel) -> None:
+        """Load a model, and keep it until it is released. Raises as `embed` does."""
+        self._held.add(model.name)
+        await self.embed(model, ["warm-up"], truncate=True)
+
+    async def release(self, name: str) -> bool:
+        """Unload a held model, and wait until its memory is free. Return False instead if a request is using it."""
+        workers = [worker for model, worker in self._workers.items() if model.name == name]
+        if any(each.num_requests for each in workers):
+            return False
+        self.retain(self._held - {name})
+        for each in workers:
+            await each.closed.wait()
+        return True
+
+    def retain(self, names: Collection[str]) -> None:
+        """Unload all other held models as soon as they are idle."""
+        for name in self._held - set(names):
+            self._held.remove(name)
+            self.keep_alive(name, 0)
+
+    def pop_used(self) -> set[str]:
+        """Return the models that have had requests since the last call."""
+        used, self._used = self._used, {model.name for model, worker in self._workers.items() if worker.num_requests}
+        return used
 
     async def follow_keep_alive(self, reports: PeerReports) -> None:
         """Apply the keep-alive requests of peers, such as ``dsdp stop MODEL``, until cancelled."""
@@ -100,12 +126,17 @@ class EmbeddingPool:
             self._timers.apply(trio.current_time(), reports.peers())
             self._schedule()
 
-    async def embed(self, model: EmbeddingModel, texts: Sequence[str], truncate: bool) -> Embeddings:
-        """Embed at least one text. Raises InputError, ModelError, BackendError and OSError."""
+    async def embed(
+        self, model: EmbeddingModel, texts: Sequence[str], truncate: bool, *, if_held: bool = False
+    ) -> Embeddings:
+        """Embed at least one text. Raises InputError, ModelError, BackendError and OSError.
+
+        :param if_held: raise :class:`NotHeld` instead of loading a model that the planner has not placed here.
+        """
         # Longest first: similar lengths need less padding, and an overlong text fails early.
         order = sorted(range(len(texts)), key=lambda index: -len(texts[index]))
         parts = []
-        async with self._use(model) as worker:
+        async with self._use(model, if_held) as worker:
             for turn in _turns(order, texts):
                 batch = [texts[index] for index in turn]
                 try:
@@ -119,9 +150,11 @@ class EmbeddingPool:
         return Embeddings(vectors, sum(part.num_tokens for part in parts), parts[0].normalize)
 
     @asynccontextmanager
-    async def _use(self, model: EmbeddingModel) -> AsyncIterator[_Worker]:
+    async def _use(self, model: EmbeddingModel, if_held: bool) -> AsyncIterator[_Worker]:
         # While one request waits for an eviction, later ones queue here, so the victim drains.
         async with self._admission:
+            if if_held and model.name not in self._held:
+                raise NotHeld(f"{model.name} is not loaded here now")
             worker = self._workers.get(model)
             if worker is None or worker.expiry.cancel_called or not worker.process.is_alive():
                 model.check_engine()
@@ -139,13 +172,14 @@ class EmbeddingPool:
             self._touch(model)
 
     def _touch(self, model: EmbeddingModel) -> None:
+        self._used.add(model.name)
         self._timers.last_used[model.name] = trio.current_time()
         self._schedule()
 
     def _schedule(self) -> None:
         """Set the time at which each worker ends."""
         for model, worker in self._workers.items():
-            if worker.num_requests:
+            if worker.num_requests or (model.name in self._held and not worker.draining):
                 worker.expiry.deadline = inf
             elif worker.draining or not self._timers.keep_alive_s[model.name]:
                 worker.expiry.cancel()
@@ -158,12 +192,10 @@ class EmbeddingPool:
         for outdated in [worker for other, worker in self._workers.items() if other.name == model.name]:
             await self._evict(outdated)
         needed = model.memory_bytes
-        while len(self._workers) >= MAX_LOADED or memory.free_bytes() < needed + self._reserved_bytes():
-            if not self._workers:
-                if self._evict_target and await self._evict_target():
-                    continue
+        while model.name not in self._held and memory.free_bytes() < needed + self._reserved_bytes():
+            if not (others := [worker for other, worker in self._workers.items() if other.name not in self._held]):
                 raise ModelError(f"{model.name} needs {size_text(needed)} of free memory; unload another model")
-            await self._evict(min(self._workers.values(), key=lambda each: (each.num_requests, each.expiry.deadline)))
+            await self._evict(min(others, key=lambda each: (each.num_requests, each.expiry.deadline)))
 
     def _reserved_bytes(self) -> int:
         """Return the memory that the workers may still allocate."""

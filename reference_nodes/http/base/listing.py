@@ -79,7 +79,7 @@ async def all_models(service: Service) -> list[ListedModel]:
     stored = [] if service.node.upkeep is None else await trio.to_thread.run_sync(stored_models)
     stored = [each for each in stored if not each.refusal]
     embedding = {each.name: ListedModel(each.name, None, each in loaded, each) for each in (*stored, *loaded)}
-    for name in service.peer_embeddings.models():
+    for name in sorted(service.peer_embeddings.models()):
         embedding.setdefault(name, ListedModel(name, None, False, is_peer_embedding=True))
     for alias, each in service.node.reports.named_settings.items():
         if source := ModelName.parse(each.source or "").select(embedding):

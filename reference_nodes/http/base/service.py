@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
-from functools import partial
 
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.embedding_pool import EmbeddingPool
@@ -13,7 +12,6 @@ from reference_nodes.http.base.options import HttpOptions
 from reference_nodes.http.base.peer_embeddings import PeerEmbeddings
 from reference_nodes.running import Node
 from reference_nodes.text.models.catalogue import Catalogue
-from reference_nodes.text.models.on_demand import unload_idle_model
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +31,5 @@ class Service:
     peer_embeddings: PeerEmbeddings = field(init=False)
 
     def __post_init__(self) -> None:
-        pool = EmbeddingPool(self.node.nursery, self.node.config.compute, partial(unload_idle_model, self.node))
-        object.__setattr__(self, "embeddings", pool)
+        object.__setattr__(self, "embeddings", EmbeddingPool(self.node.nursery, self.node.config.compute))
         object.__setattr__(self, "peer_embeddings", PeerEmbeddings(self.node, self.embeddings))

@@ -156,13 +156,6 @@ async def unload(node: Node, name: str) -> bool:
     return False
 
 
-async def unload_idle_model(node: Node) -> bool:
-    """Unload the idle on-demand model of this machine that would expire first. Return whether one was unloaded."""
-    models = node.placement.models if node.placement else ()
-    idle = [(each.expires, each.name) for each in models if each.expires and each.state == ModelState.LOADED]
-    return bool(idle) and await unload(node, min(idle)[1])
-
-
 async def wait_for_model(
     node: Node, name: ModelName | None, view: Callable[[], ClusterModels], say: Callable[[str], None] | None = None
 ) -> Serve | Refuse:

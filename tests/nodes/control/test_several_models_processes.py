@@ -9,8 +9,10 @@ import pytest
 
 from tests.nodes.control.up_processes import machine, until  # noqa: F401
 from tests.support import tiny_gguf
+from tests.support.embedding_models import write_modules
 from tests.support.live_nodes import TARGET
 from tests.support.scripted_model import write_scripted_model
+from tests.support.tiny_hf import write_folder
 
 TEMPLATE = "{% for each in messages %}{{ each.content }}{% endfor %}"
 
@@ -85,7 +87,11 @@ def test_every_machine_answers_every_name(machine, tmp_path, monkeypatch):  # no
 
     assert prompt_tokens(two, "smollm2.gguf") == base
     until(lambda: "smollm2.gguf is on" in dsdp(two, "status", "--peer", one.address))
-    assert "no other machine can serve ollama:plain or smollm2.gguf or embedder" in dsdp(one, "drain")
+    assert sorted(json.loads(dsdp(one, "drain", "--json"))["unavailable"]) == [
+        "embedder",
+        "ollama:plain",
+        "smollm2.gguf",
+    ]
 
 
 def test_a_drain_moves_a_shared_model_and_removing_it_gives_404(machine, tmp_path):  # noqa: F811
@@ -108,3 +114,37 @@ def test_a_drain_moves_a_shared_model_and_removing_it_gives_404(machine, tmp_pat
     dsdp(two, "stop", "coder", "--no-mdns")
     dsdp(two, "rm", "coder", "--no-mdns")
     until(lambda: ask().status_code == 404)
+
+
+@pytest.mark.usual("gguf")
+@pytest.mark.parametrize("kind", ["gguf", "folder"])
+def test_an_embedding_model_is_kept_copied_and_drained(machine, tmp_path, kind):  # noqa: F811
+    def vectors(node):
+        reply = post(node, "/v1/embeddings", model="embedder", input=["a b", "c"])
+        assert reply.is_success, reply.text
+        return [each["embedding"] for each in reply.json()["data"]]
+
+    def status(node):
+        (up,) = [each["up"] for each in json.loads(dsdp(node, "status", "--json"))["nodes"] if "up" in each][:1]
+        return next(each for each in up["models"] if each["name"] == "embedder")
+
+    pytest.importorskip("xllamacpp" if kind == "gguf" else "transformers")
+    one = machine("--model", TARGET, "--share-weights", "on", "--draft-model", "ngram")
+    two = machine()
+    if kind == "gguf":
+        dsdp(one, "pull", tiny_gguf.write_bert_gguf(tmp_path / "embedder.gguf", 0))
+    else:
+        dsdp(one, "pull", write_modules(write_folder(tmp_path / "embedder"), {"pooling_mode_mean_tokens": True}))
+    one.start()
+    two.start()
+    until(lambda: "embedder" in listed(two))
+    expected = vectors(two)
+    assert (listed(one, "/api/ps") - listed(two, "/api/ps"), status(one)["state"]) == ({"embedder"}, "loaded")
+    assert json.loads(dsdp(one, "drain", "--json"))["unavailable"] == []
+    assert vectors(two) == expected and "embedder" in listed(two, "/api/ps")
+    dsdp(two, "stop", "embedder", "--no-mdns")
+    assert "embedder" not in listed(two, "/api/ps")
+    dsdp(two, "set", "embedder", "--keep")
+    one.start()
+    until(lambda: all("embedder" in listed(each, "/api/ps") for each in (one, two)))
+    until(lambda: status(two)["survival"]["safe"])

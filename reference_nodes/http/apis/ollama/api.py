@@ -82,9 +82,9 @@ class OllamaEndpoint(GenerationEndpoint):
             return
         model = await describe_model(self._service, request.model)
         served = model.target.served_name if model.target else model.name
-        if model.embedding:
+        if model.embedding and not self._service.peer_embeddings.is_planned(model.embedding):
             self._service.embeddings.keep_alive(model.name, 0)
-        elif model.is_peer_embedding or served in expiries(self._service.node):
+        elif served in expiries(self._service.node):
             await unload(self._service.node, served)
         elif model.loaded:
             if api.user_agent.startswith("ollama/"):  # `ollama stop` shows nothing but errors.

@@ -42,7 +42,7 @@ def model_routes(service: Service) -> list[Route]:
         service.access.check(http.headers)
         now = datetime.now(UTC)
         remaining_s = {name: expiry - now.timestamp() for name, expiry in expiries(service.node).items()}
-        remaining_s |= {model.name: seconds for model, seconds in service.embeddings.loaded().items()}
+        remaining_s |= {model.name: seconds for model, seconds in service.embeddings.loaded().items() if seconds < inf}
         loaded = [model for model in await all_models(service) if model.loaded]
         found = await _entries(service, loaded)
         for model, entry in zip(loaded, found):
