@@ -75,7 +75,7 @@ _EXTENSIONS: dict[str | Role | None, str] = {
     "ASSIST": "prefill", "RETENTION": "retention", "RESTORE": "prefill", "WEIGHTS": "weights", "PROBES": "probes",
     "SCORING": "scoring", "MIN_LENGTH": "scoring",
     "IMAGES": "images", "DISK": "disk", "CHECKPOINTS": "checkpoints", "ROLE_CHANGES": "reassignment",
-    "ENCODING": "encoding", "CLEARING": "disk", "SEQUENCES": "sequences",
+    "ENCODING": "encoding", "CLEARING": "disk", "SEQUENCES": "sequences", "CALLERS": "callers",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 

@@ -50,6 +50,7 @@ _SECTIONS = {
     "encoding": "5.8",
     "replicas": "15.6",
     "sequences": "14.17",
+    "callers": "14.19",
     "flow": "9.5",
     ADVICE: "15.4 17.7",
 }

@@ -31,6 +31,7 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.node import CLOSERS, OPENERS
+from dsdproto.policy.fair_share import RecentUse
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.head import Head
 from dsdproto.roles.verifier import Verifier
@@ -63,9 +64,13 @@ class Verifiers:
     _owners: dict[Key, int] = field(default_factory=dict)
     """member number by (link, channel)"""
     _count: int = 0
+    _use: RecentUse | None = None
+    """shared by all members, and kept when they are unloaded"""
 
     def add(self, verifier: Verifier, offers: tuple[ModelOffer, ...], now: float) -> tuple[int, list[Effect]]:
         """Add a verifier and return its member number and the effects. ``offers``: the models to announce for it."""
+        first = next(iter(self.members.values()), verifier)
+        self._use = verifier.queue.admission.use = self._use or first.queue.admission.use
         self._count += 1
         number = self._count
         self.members[number], self.offers[number] = verifier, offers
@@ -114,6 +119,14 @@ class Verifiers:
         return [
             effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)
         ]
+
+    def pause(self, model: str | None, now: float) -> list[Effect]:
+        """Pause the member that has this model, and resume the others. See :meth:`Verifier.pause`."""
+        effects: list[Effect] = []
+        for number, each in self.members.items():
+            if (is_paused := each.config.offer.name == model) != each.queue.admission.is_paused:
+                effects += self._translate(number, each.pause(is_paused, now), now)
+        return effects
 
     def clear_cache(self, clients: Collection[bytes], now: float) -> list[Effect]:
         """See :meth:`Verifier.clear_cache`."""

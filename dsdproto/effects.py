@@ -49,6 +49,8 @@ class LinkUp:
     """the peer has no certificate: it drafts for the sessions that name it, and for no others (clause G-4)"""
     own: Hello | None = None
     """what this side said in the handshake, if that may be out of date by now"""
+    limited: bool = False
+    """whether the peer's certificate restricts its roles (clause RC-1)"""
 
 
 class DownCause(Enum):

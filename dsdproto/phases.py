@@ -45,6 +45,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("retention_s", Feature.RETENTION),
         ("disk", Feature.DISK),
         ("branches", Feature.CHECKPOINTS),
+        ("caller", Feature.CALLERS),
     ),
     m.Attach: (
         ("contract.parameters", Feature.PARAMETERS),
@@ -65,6 +66,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("disk", Feature.DISK),
         ("branches", Feature.CHECKPOINTS),
         ("client", Feature.CLEARING),
+        ("caller", Feature.CALLERS),
     ),
     m.Offers: (("roles", Feature.ROLE_CHANGES),),
     m.Fetch: (("checkpoint", Feature.CHECKPOINTS),),

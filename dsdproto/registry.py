@@ -94,6 +94,8 @@ MAX_ENDPOINTS = 8
 MAX_LOCAL_MODELS = 128
 MAX_SETTINGS_BYTES = 1 << 18
 """The settings of all model names, as JSON (clause PL-20)."""
+MAX_API_KEYS = 1024
+MAX_KEYS_BYTES = 1 << 17
 MAX_EMBED_TEXTS = 2048
 MAX_EMBED_BYTES = 32_000_000
 """The texts of one EMBED_REQUEST."""
@@ -297,6 +299,8 @@ class Feature(IntEnum):
     """A contract's parameters may dictate the stream, so that the target scores it: ``continuation``."""
     MIN_LENGTH = 63
     """A contract's parameters may exclude the stop tokens for a while: ``min_length``."""
+    CALLERS = 65
+    """Verifiers share their capacity fairly between callers: ``caller`` of OPEN and ASSIGN."""
 
 
 class OperationKind(IntEnum):

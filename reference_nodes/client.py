@@ -149,6 +149,7 @@ async def open_session(
     disk: bool | None = None,
     branches: Sequence[int] = (),
     load: Loader | None = None,
+    caller: bytes | None = None,
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -181,6 +182,8 @@ async def open_session(
     :param branches: lengths of the prompt's prefixes that later prompts are likely to share, such as the system prompt.
         Models with windows or recurrent layers keep a checkpoint at the first and the last (clause CP-3).
     :param load: called with the model's name if its last verifier is lost, to have another machine load it.
+    :param caller: 32 bytes. Verifiers share their capacity fairly between the first halves of such tags, and then
+        between whole tags (clause CA-1). None: this node is one caller.
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -201,6 +204,7 @@ async def open_session(
         domain = node.identity.secret("dsdp domain")
     client = Client(os.urandom(SESSION_ID_BYTES), contract, max_drafters, origins, domain=domain, followers=followers)
     client.logprobs, client.receipt, client.guest, client.remember = logprobs, receipt, guest, remember
+    client.caller = caller
     if guest is None:
         retention_s = max(retention_s or 0, node.config.retention_s)
         client.disk = node.config.allows_disk if disk is None else disk

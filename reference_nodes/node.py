@@ -158,7 +158,7 @@ async def open_node(
         redial=config.redial,
         rng=random.Random(config.seed),
     )
-    node.reports = PeerReports(node.peers, partial(_report, node))
+    node.reports = PeerReports(node.peers, partial(_report, node), node.keys)
     node.weights.endpoints = partial(_endpoints, node)
     node.guests = GuestLinks(host, node.peers.numbers)
     if revocation is not None:

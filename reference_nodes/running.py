@@ -18,13 +18,15 @@ from dsdproto._private_models import is_engine
 from dsdproto._verifiers import Verifiers
 from dsdproto.identity import node_id_text
 from dsdproto.node import LOCAL_NEAR
-from dsdproto.registry import Feature, Role
+from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.roles.client import Started
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello, ModelOffer, NodeReport, PeerReport
 from reference_nodes.active_requests import AcceptedRequests
+from reference_nodes.callers.key_store import KeyStore
+from reference_nodes.callers.usage import UsageLog
 from reference_nodes.cluster.availability import Need, stream_need, who_can_serve
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.config import NodeConfig
@@ -106,6 +108,9 @@ class Node:
         self.peers: Peers
         self.guests: GuestLinks  # browsers that draft for their own requests
         self.reports: PeerReports
+        self.keys = KeyStore(lambda: self.reports.publish())
+        self.usage: UsageLog | None = None
+        """what its HTTP API has answered"""
         self.weights = WeightsServer()
         self.placement: NodeReport | None = None
         """the report that the node sends to its peers under ``dsdp up``"""
@@ -298,8 +303,15 @@ class Node:
         return [self.hello, *(link.peer for link in self.links_to(Role.VERIFIER) if link.peer)]
 
     def has_lost(self, model: str) -> bool:
-        """Return whether a peer with this target has disconnected, and no other node offers it."""
-        return any(model in names for _, names in self.peers.departed.values()) and model not in self.targets()
+        """Return whether no node offers this target, because its peer has disconnected or it was evicted."""
+        is_departed = any(model in names for _, names in self.peers.departed.values())
+        return model not in self.targets() and (is_departed or self.is_evicted(model))
+
+    def is_evicted(self, model: str) -> bool:
+        """Return whether a target is not loaded, but is on the disk of a member that loads it on request."""
+        members = [self.placement, *(peer.report.node for peer in self.reports.peers() if peer.report)]
+        models = [each for member in members if member for each in member.models]
+        return model not in self.targets() and any((x.name, x.state) == (model, ModelState.STORED) for x in models)
 
     def is_draining(self, link: Link) -> bool:
         """Return whether the link's peer has announced that it is draining."""

@@ -193,7 +193,7 @@ def _group(head: Head) -> dict[str, Any]:
             {
                 "layers": [seat.first, seat.last],
                 "machine": seat.name,
-                "node": node_id_text(head.node_ids[seat.key[0]]),
+                "node": node_id_text(head.peers[seat.key[0]].peer.node_id),
                 "link": seat.key[0],
                 "ready": seat.seated,
                 "compute_ms": round(1000 * seat.cost.forward, 1),
@@ -229,6 +229,8 @@ def status_text(node: Node, viewer: bytes | None = None) -> str:
     document = status_document(node) | {"members": _members(node)}
     if viewer is not None:
         _hide_other_sessions(document, node, viewer)
+    elif node.usage is not None:
+        document["usage"] = node.usage.summary()
     return fit(document, MAX_DOCUMENT)
 
 

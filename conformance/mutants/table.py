@@ -5,6 +5,7 @@ from __future__ import annotations
 from conformance.mutants import _access as _entrance
 from conformance.mutants import (
     _bytes,
+    _callers,
     _disk,
     _drafts,
     _guests,
@@ -76,6 +77,7 @@ PARTS = (
     _role_changes,
     _images,
     _retention,
+    _callers,
     _weights,
     _links,
     _scale,

@@ -20,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 
 from dsdplab.bench.chromium import Browser, require_chromium
 from dsdplab.bench.spread import spread, spread_text
+from reference_nodes.callers.caller import OWNER, Caller
 from reference_nodes.cli.output import table
 from reference_nodes.display.progress import say
 from reference_nodes.http.base.asgi import Sender
@@ -111,6 +112,10 @@ class StubEvents:
         await trio.sleep_forever()
 
 
+async def _as_owner(scope: Scope, source: str) -> Caller:
+    return OWNER
+
+
 async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report. Raises :class:`UsageError` without a browser."""
     path = require_chromium()
@@ -128,7 +133,7 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     address = f"http://{LOOPBACK}:{listeners[0].socket.getsockname()[1]}"
     times: dict[Case, list[dict[str, float]]] = {case: [] for case in CASES}
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(serve_app, app, listeners)
+        nursery.start_soon(serve_app, app, listeners, _as_owner)
         for number in range(repeat):
             say(f"round {number + 1} of {repeat}")
             for case in CASES:

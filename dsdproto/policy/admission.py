@@ -2,25 +2,28 @@
 
 ::
 
-    arrive() --> waiting, in the order of ``since`` --> inside --> leave()
-                   ^                                      |
-                   +------- the newest is preempted ------+-- idle while others wait: evicted until arrive()
+    arrive() --> waiting, in fair order --> inside --> leave()
+                   ^                          |
+                   +------- preempted --------+-- idle while others wait: evicted until arrive()
 
-Admitted sessions (``inside``) are older than queued ones, and only the newest is preempted. The oldest therefore always
-runs to completion, and sessions cannot preempt each other in a cycle. A session's final length is unknown when it
-starts, so :class:`Forecast` estimates it from completed sessions.
+One user's sessions run in the order of ``since``, and only the newest is preempted. Between callers, only one that
+holds more is, and never its last session. So sessions cannot preempt each other in a cycle. A session's final length is
+unknown when it starts, so :class:`Forecast` estimates it from completed sessions.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort, insort_left
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
+from dsdproto.policy.fair_share import RecentUse, caller_of, fair_order, user_of
+
 IDLE_TIMEOUT_S = 10.0
 """Seconds without a request after which a session may be evicted to admit another."""
+PREEMPT_AFTER_S = 0.5
+"""Seconds for which a session waits for a free slot, before it may take one from a caller that holds more."""
 SMOOTHING = 0.1
 """Weight of a new sample in the moving average of session durations."""
 
@@ -80,24 +83,39 @@ class Admission(Generic[T]):
     """Admitted and queued sessions, under limits on their number and on their total KV cache positions.
 
     :param positions: capacity of the KV cache; None for no limit.
+    :param tag: returns a session's caller tag (:mod:`.fair_share`). By default, all have the same.
     """
 
     sessions: int
     positions: int | None = None
     forecast: Forecast = field(default_factory=Forecast)
+    tag: Callable[[T], bytes] = lambda _: b""
+    use: RecentUse = field(default_factory=RecentUse)
+    is_paused: bool = False
+    """whether sessions that are still queued stay so, because the model is about to be unloaded"""
     inside: dict[Hashable, T] = field(default_factory=dict)
     """admitted sessions, by key"""
     waiting: list[T] = field(default_factory=list)
     look_again: float = 0.0
     """time before which the first queued session cannot fit, unless another session leaves"""
+    _places: dict[Hashable, int] = field(default_factory=dict)
+    """position in :attr:`waiting` by key, starting at 1"""
 
     def arrive(self, tenant: T) -> bool:
         """Admit a session and return True, or queue it until :meth:`settle` admits it and return False."""
-        if not self.waiting and self._fits(tenant):
+        if not (self.waiting or self.is_paused) and self._fits(tenant):
             self.inside[tenant.key] = tenant
             return True
-        insort(self.waiting, tenant, key=_since)
+        self.waiting.append(tenant)
+        self._sort()
+        if self.waiting[0] is tenant:
+            self.look_again = 0.0
         return False
+
+    def _sort(self) -> None:
+        self.waiting.sort(key=_since)
+        self.waiting[:] = fair_order(self.waiting, self.tag, self.use.of, map(self.tag, self.inside.values()))
+        self._places = {each.key: place for place, each in enumerate(self.waiting, 1)}
 
     def displaced_by(self, tenant: T, owner: Callable[[T], bytes], exempt: Callable[[T], bool]) -> list[T]:
         """Return the sessions to evict so that ``tenant`` fits, or none if fair sharing does not justify evictions.
@@ -126,15 +144,14 @@ class Admission(Generic[T]):
     def leave(self, tenant: T) -> None:
         """Remove a session that has ended or moved. Unknown sessions are ignored."""
         self.look_again = 0.0
-        if self.inside.pop(tenant.key, None) is None and tenant in self.waiting:
-            self.waiting.remove(tenant)
+        if self.inside.pop(tenant.key, None) is None and (place := self.place(tenant)):
+            del self.waiting[place - 1]
+        if self._places:
+            self._sort()
 
     def place(self, tenant: T) -> int:
         """Return the session's position in the queue, starting at 1, or 0 if it is not queued."""
-        if tenant.key in self.inside:
-            return 0
-        first = bisect_left(self.waiting, tenant.since, key=_since)
-        return next((i + 1 for i in range(first, len(self.waiting)) if self.waiting[i] is tenant), 0)
+        return self._places.get(tenant.key, 0)
 
     def settle(self, now: float) -> tuple[list[T], list[T]]:
         """Enforce the limits and return the (admitted, evicted) sessions. Call it only between forward passes."""
@@ -142,27 +159,46 @@ class Admission(Generic[T]):
             return [], []
         evicted = self._shrink(now)
         admitted: list[T] = []
-        while self.waiting and (evicted or now >= self.look_again):
-            tenant = self.waiting[0]
+        while self.waiting and (evicted or now >= self.look_again) and not (self.is_paused and self._is_drained()):
+            tenant = self.waiting[0] if not self.is_paused else next(x for x in self.waiting if x.grown)
             if not self._fits(tenant):
-                idle = self._idle(now)
-                if not idle or not self._fits(tenant, without=idle):
-                    # This is the earliest time at which an admitted session can have been idle for long enough.
-                    since = [now if each.idle_since is None else each.idle_since for each in self.inside.values()]
-                    self.look_again = min(since) + IDLE_TIMEOUT_S
+                if (idle := self._idle(now)) and self._fits(tenant, without=idle):
+                    evicted.append(self.inside.pop(idle[0].key))
+                    continue
+                victims = self._victims_for(tenant) if now >= tenant.since + PREEMPT_AFTER_S else []
+                if not victims or any(each is other for each in victims for other in admitted):
+                    self.look_again = self._next_chance(tenant, now)
                     break
-                self.inside.pop(idle[0].key)
-                evicted.append(idle[0])
-                continue
-            self.inside[tenant.key] = self.waiting.pop(0)
+                self.waiting += [self.inside.pop(each.key) for each in victims]
+                evicted += victims
+            self.inside[tenant.key] = self.waiting.pop(self.place(tenant) - 1)
+            self._sort()
             if tenant.idle_since is not None:
                 tenant.idle_since = now  # Give a newly admitted session time to receive a request.
             admitted.append(tenant)
         return admitted, evicted
 
+    def _is_drained(self) -> bool:
+        """Return whether no queued session has begun its response. Those that have are finished during a pause."""
+        return not any(each.grown for each in self.waiting)
+
+    def _victims_for(self, tenant: T) -> list[T]:
+        """Return the sessions of other callers to preempt, or else those of other users of the same caller."""
+        tag, own = self.tag, caller_of(self.tag(tenant))
+        of_others = self.displaced_by(tenant, lambda each: caller_of(tag(each)), lambda _: False)
+        return of_others or self.displaced_by(tenant, tag, lambda each: caller_of(tag(each)) != own)
+
+    def _next_chance(self, tenant: T, now: float) -> float:
+        """Return when an admitted session can have been idle for long enough, or ``tenant`` may preempt one."""
+        since = [now if each.idle_since is None else each.idle_since for each in self.inside.values()]
+        if all(self.tag(each) == self.tag(tenant) for each in self.inside.values()):
+            return min(since) + IDLE_TIMEOUT_S
+        due = tenant.since + PREEMPT_AFTER_S
+        return due if now < due else now + PREEMPT_AFTER_S
+
     def unsettled(self, now: float) -> bool:
         """Return whether :meth:`settle` may have something to change."""
-        if self.waiting and now >= self.look_again:
+        if self.waiting and now >= self.look_again and not (self.is_paused and self._is_drained()):
             return True
         return self.positions is not None and sum([tenant.size for tenant in self.inside.values()]) > self.positions
 
@@ -174,13 +210,24 @@ class Admission(Generic[T]):
         used = sum([tenant.size for tenant in self.inside.values()])
         while used > self.positions and len(self.inside) > 1:
             idle = self._idle(now)
-            tenant = idle[0] if idle else max(reversed(self.inside.values()), key=_since)
+            tenant = idle[0] if idle else self._newest_of_largest()
             del self.inside[tenant.key]
             used -= tenant.size
             evicted.append(tenant)
             if not idle:
-                insort_left(self.waiting, tenant, key=_since)
+                self.waiting.insert(0, tenant)
+                self._sort()
         return evicted
+
+    def _newest_of_largest(self) -> T:
+        """Return the newest session of the caller and user that hold most, among those that have several."""
+        candidates = list(self.inside.values())
+        for name_of in (caller_of, user_of):
+            held: dict[bytes, list[T]] = {}
+            for each in candidates:
+                held.setdefault(name_of(self.tag(each)), []).append(each)
+            candidates = max([each for each in held.values() if len(each) > 1], key=self._share, default=candidates)
+        return max(reversed(candidates), key=_since)
 
     def _fits(self, tenant: T, without: list[T] | None = None) -> bool:
         others = [other for other in self.inside.values() if not without or other not in without]

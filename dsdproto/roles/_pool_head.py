@@ -50,7 +50,8 @@ class PoolHead(Head):
     def awaited_stage(self) -> bytes | None:
         """Until the model is offered: the node id of a stage whose response is outstanding, if any."""
         waiting = [] if self._offered else [each for each in self.group.stages if each.waiting_since is not None]
-        return self.node_ids.get(waiting[0].key[0]) if waiting else None
+        link = self.peers.get(waiting[0].key[0]) if waiting else None
+        return link.peer.node_id if link else None
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """See :meth:`Head.handle`."""

@@ -169,6 +169,8 @@ class Client:
     """verifiers may store the prefix on disk (clause DK-1)"""
     branches: tuple[int, ...] = ()
     """up to four lengths of the prompt's prefixes that later prompts are likely to share (clause CP-3)"""
+    caller: bytes | None = None
+    """the tag of whom the session serves (clause CA-1)"""
 
     def __post_init__(self) -> None:
         self.chain = chain_of(self.contract)
@@ -201,6 +203,7 @@ class Client:
             retention_s=self.retention_s if Feature.RETENTION in features else None,
             disk=1 if self.disk and Feature.DISK in features else None,
             branches=self.branches if self.branches and Feature.CHECKPOINTS in features else None,
+            caller=self.caller if Feature.CALLERS in features else None,
         )
         return [Send(link, channel, message)]
 

@@ -33,6 +33,7 @@ from dsdproto.registry import (
     MAX_IMAGE_FILE_BYTES,
     MAX_IMAGE_ROWS,
     MAX_IMAGES,
+    MAX_KEYS_BYTES,
     MAX_LAYERS,
     MAX_LIKELIEST,
     MAX_LOCAL_MODELS,
@@ -519,6 +520,8 @@ class PeerReport:
     """1: the sender is draining (clause PL-14)"""
     settings: bytes | None = bstr(17, max=MAX_SETTINGS_BYTES, default=None)
     """the settings of model names, as JSON (clause PL-20); absent: as in the previous report"""
+    keys: bytes | None = bstr(19, max=MAX_KEYS_BYTES, default=None)
+    """the hashes of named API keys, as JSON (clause PL-22); absent: as in the previous report"""
 
 
 # ---------------------------------------------------------------- the session contract
@@ -617,6 +620,8 @@ class Open:
     """1: verifiers may store the session's state on disk (clause DK-1)"""
     branches: tuple[int, ...] | None = uints(23, max=U32, max_items=MAX_BRANCHES, default=None)
     """lengths of the prompt's prefixes that later prompts are likely to share (clause CP-3)"""
+    caller: bytes | None = bstr(25, size=DIGEST_BYTES, default=None)
+    """an opaque tag for whom the session serves (clause CA-1); absent: the client itself"""
 
 
 @message(MessageType.RESUME, plane="session", senders=(Role.CLIENT,), opens=True)
@@ -815,6 +820,8 @@ class Assign:
     """as in OPEN"""
     client: bytes | None = bstr(41, size=NODE_ID_BYTES, default=None)
     """node id of the sender of OPEN (clause DK-8)"""
+    caller: bytes | None = bstr(43, size=DIGEST_BYTES, default=None)
+    """that of the session (clause CA-2); absent: the leader itself"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))

@@ -1,46 +1,70 @@
-"""Track which caller a task serves, and share worker threads fairly between callers."""
+"""The record of who sent a request, and what each kind of caller may do."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
-from contextlib import nullcontext
+from collections.abc import Hashable
 from contextvars import ContextVar
-from typing import Any, Literal, NamedTuple, TypeVar
-from weakref import WeakValueDictionary
-
-import trio
-
-Result = TypeVar("Result")
+from dataclasses import dataclass, field
+from enum import Flag, auto
+from typing import Literal, NamedTuple
 
 
-class Caller(NamedTuple):
-    """The unit of fair sharing: the owner, the address of an API client, a guest, or another node."""
+class Permission(Flag):
+    """What a route needs."""
 
-    kind: Literal["owner", "client", "guest", "peer"]
+    PUBLIC = 0
+    CHAT = auto()
+    """the web UI's chat"""
+    API = auto()
+    """all APIs, the model lists, metrics and the cluster's status"""
+    ADMIN = auto()
+    """changing the cluster, and seeing its guests, private models and usage"""
+
+
+class Rights(NamedTuple):
+    """What one kind of caller may do and take."""
+
+    permissions: Permission
+    reach: float
+    """the fraction of any pool that callers of this kind and of those with less reach may fill together"""
+
+
+Kind = Literal["owner", "client", "guest", "peer", "anonymous"]
+RIGHTS: dict[Kind, Rights] = {
+    "owner": Rights(Permission.CHAT | Permission.API | Permission.ADMIN, 1.0),
+    "client": Rights(Permission.CHAT | Permission.API, 7 / 8),
+    "peer": Rights(Permission.PUBLIC, 7 / 8),
+    "guest": Rights(Permission.CHAT, 5 / 8),
+    "anonymous": Rights(Permission.PUBLIC, 5 / 8),
+}
+OWNER_NAME, SHARED_KEY_NAME, NO_KEY_NAME, GUEST_NAME = RESERVED_NAMES = "owner", "default", "no-key", "guest"
+"""How usage names the callers that have no key of their own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The unit of fair sharing. Two records are equal if they have the same share."""
+
+    kind: Kind
     key: Hashable = None
+    """the digest of a named key, the id of a guest or node, or the address of a client without its own key"""
+    name: str = field(default="", compare=False)
+    """under which its usage is counted"""
+    secret: bytes | None = field(default=None, compare=False, repr=False)
+    """from which all machines derive the same cache domains for it; None keeps them to one node"""
+    user: str = field(default="", compare=False)
+    """tells apart its users and programs, and is not authenticated"""
+    refusal: Exception | None = field(default=None, compare=False)
+    """why an anonymous caller may not use the API"""
+
+    @property
+    def rights(self) -> Rights:
+        return RIGHTS[self.kind]
+
+    def may(self, permission: Permission) -> bool:
+        return permission in self.rights.permissions
 
 
-OWNER = Caller("owner")
+OWNER = Caller("owner", name=OWNER_NAME)
 current_caller = ContextVar("current_caller", default=OWNER)
-"""Set for each HTTP request, and inherited by the tasks that it starts."""
-
-
-class FairThreads:
-    """A thread pool that serves callers in turn. All guests together get one thread and one turn."""
-
-    def __init__(self, threads: int) -> None:
-        self._threads = threads
-        self._limiters = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("limiters")
-
-    async def run(self, work: Callable[..., Result], *arguments: Any) -> Result:
-        """Run ``work`` in a thread. If the task is cancelled while it waits, ``work`` never starts."""
-        caller = current_caller.get()
-        guest = caller.kind == "guest"
-        # Each limiter is a FIFO queue. A caller's backlog waits in its own, so the shared one stays short.
-        own = self._limiter(caller, 1 if guest else self._threads)
-        async with own, self._limiter("guests", 1) if guest else nullcontext():
-            return await trio.to_thread.run_sync(work, *arguments, limiter=self._limiter("all", self._threads))
-
-    def _limiter(self, key: Hashable, tokens: int) -> trio.CapacityLimiter:
-        self._limiters.set(limiters := self._limiters.get(WeakValueDictionary()))
-        return limiters.setdefault(key, trio.CapacityLimiter(tokens))
+"""Set for each HTTP request, and inherited by the tasks and threads that it starts."""

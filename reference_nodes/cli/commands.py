@@ -27,6 +27,9 @@ GROUPS = {
         "doctor": "diagnose connection problems",
         "drain": "hand off active sessions, then stop the node",
         "url": "print the web UI's URL with the admin key",
+        "key": "create, list or revoke API keys",
+        "usage": "show requests, tokens and waiting time by key and model",
+        "service": "start this installation's node at boot",
         "token": "create a join token",
         "leave": "remove this machine from its cluster",
         "revoke": "remove another machine or a fleet from the cluster",
@@ -55,7 +58,22 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 LAB_COMMANDS = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim", "cache", "launch", "set")
+WITHOUT_TLS = (
+    "init",
+    "leave",
+    "backup",
+    "renew",
+    "drain",
+    "list",
+    "qr",
+    "url",
+    "sim",
+    "cache",
+    "launch",
+    "set",
+    "key",
+    "service",
+)
 """Commands that make no TLS connections, and so ignore ``SSLKEYLOGFILE``."""
 
 

@@ -206,6 +206,7 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse.
 
 def http_options(args: argparse.Namespace) -> HttpOptions | None:
     """What ``--http`` and its keys ask for. Raises ConfigError, :class:`UsageError`."""
+    from reference_nodes.callers import key_store
     from reference_nodes.http import HttpOptions, find_key, parse_place
 
     public_url = getattr(args, "public_url", None)
@@ -230,9 +231,10 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
         return None
     host, port = parse_place(args.http)
     key = find_key(args.api_key, args.api_key_file, os.environ)
+    has_named_keys = any(home_of(args).glob(f"nodes/*/{key_store.FILE}"))
     return HttpOptions(
         port, host, key, home=home_of(args), public_url=public_url, allowed_origins=origins, image_detail=detail,
-        defaults=defaults_of(args), truncate_embeddings=truncates,
+        defaults=defaults_of(args), truncate_embeddings=truncates, has_named_keys=has_named_keys,
     )  # fmt: skip
 
 

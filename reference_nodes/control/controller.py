@@ -114,6 +114,7 @@ class Controller:
         """Measured once at startup, to suggest models."""
         self._scopes: dict[e.Request, trio.CancelScope] = {}
         self._preferred: tuple[bytes, ...] = ()
+        self._paused: str | None = None
         self._forwards: dict[str, int] = {}
         self._document: tuple[dict[str, Any], float] | None = None
 
@@ -141,6 +142,7 @@ class Controller:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
         self._node = node
         self.runner = Runner(node, self._settings.compute, self._notify, lambda x: x in self.state.embedding_names)
+        node.keys.open(self._directory, node.nursery)
         await self._synchronize_settings()  # No request may be served without them.
         self.state.named_settings = node.reports.named_settings
         locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
@@ -210,6 +212,9 @@ class Controller:
             return []
         return machine.perform(Role.LEADER, leader.prefer(self._preferred, now), now)
 
+    def _pause_verifier(self, machine: NodeMachine, now: float) -> list[Effect]:
+        return self.runner.models.pause(self._paused, machine, now)
+
     def _observe(self) -> e.Observed:
         node, verifiers = self._node, self.runner.models.verifiers
         before, self._forwards = self._forwards, {name: each.counters.forwards for name, each in verifiers.items()}
@@ -263,7 +268,7 @@ class Controller:
                 self._notify(update)
             case e.Save(saved):
                 self._save(saved)
-            case e.Publish(report, preferred):
+            case e.Publish(report, preferred, paused):
                 offset = round(time.time() - trio.current_time())
                 models = (replace(each, expires=each.expires and each.expires + offset) for each in report.models)
                 report = replace(report, models=tuple(models))
@@ -271,6 +276,9 @@ class Controller:
                 self._node.reports.publish()
                 self._preferred = tuple(map(parse_node_id, preferred))
                 self._nursery.start_soon(self._node.host.call, self._schedule_verifiers)
+                if paused != self._paused:
+                    self._paused = paused
+                    self._nursery.start_soon(self._node.host.call, self._pause_verifier)
             case e.Discard():
                 self.runner.discard()
             case e.Cancel(request):

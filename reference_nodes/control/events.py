@@ -252,6 +252,8 @@ class Publish:
     report: NodeReport
     """its expiry times are on the Reconciler's clock"""
     preferred: tuple[str, ...]
+    paused: str | None = None
+    """the target whose verifier should admit no more of its queued sessions"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,6 +80,13 @@ class LoadedModels:
         """The roles that the node declares in HELLO."""
         return {Role(role) for role in self._node.hello.roles}
 
+    def pause(self, model: str | None, machine: NodeMachine, now: float) -> list[Effect]:
+        """Make one target's verifier keep its queued sessions waiting, and resume the others."""
+        if self._targets and (model or machine.roles[Role.VERIFIER] is self._verifiers):
+            self._install_router(machine)
+            return machine.perform(Role.VERIFIER, self._verifiers.pause(model, now), now)
+        return []
+
     def close(self) -> None:
         """Abort the jobs of split models at shutdown, so that no thread keeps waiting for a stage."""
         for each in self._targets.values():
@@ -106,7 +113,7 @@ class LoadedModels:
         def call(machine: NodeMachine, now: float) -> list[Effect]:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
-            interrupts = any(each.sessions for each in leaving)
+            interrupts = any(each.is_in_use for each in leaving)
             interrupts |= changes_roles and self._roles_are_in_use(machine, roles or ())
             # The targets' shared worker may be busy with a target that is not being dropped.
             is_running = any(one.running or isinstance(one, PoolHead) for one in leaving)  # It may be in its trial.

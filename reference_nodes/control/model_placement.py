@@ -38,6 +38,8 @@ class ModelPlacement:
     """whether the current job has begun to read the model"""
     load_s: float = inf
     """how long its last load took"""
+    stays_until: float = -inf
+    """until when it keeps serving its queue although another model is waiting for its memory"""
     fetched: Span | None = None
     """the layers that have been downloaded for the current assignment"""
     tried_sources: set[str] | None = None

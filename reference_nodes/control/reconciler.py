@@ -178,7 +178,7 @@ class Reconciler:
             self._start("drafter", steps, lambda: drafting.missing_drafter(state) == missing)
         self._change_models()
         order = () if state.saved.pinned else tuple(dict.fromkeys(self._preferred_verifiers()))
-        if (publish := e.Publish(state.report(), order)) == self._published:
+        if (publish := e.Publish(state.report(), order, state.paused)) == self._published:
             return False
         self._published = publish
         state.actions.append(publish)

@@ -150,7 +150,7 @@ class Sharing:
         if name in state.embedding_models and name in state.wanted_models:
             model = embedding.find_model(name, embedding.stored_models())
             self._require_consent(state, TARGET, name)
-            return model and SharedModel(name, embedding.shared_files(model), is_target=True)
+            return SharedModel(name, embedding.shared_files(model), is_target=True) if model else None
         # A later entry wins, so a target that also drafts counts as a target.
         served = [(each.source.name, each.source.location, DRAFT) for each in state.models_for(Role.DRAFTER)]
         served += [

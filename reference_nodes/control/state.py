@@ -124,6 +124,8 @@ class NodeState:
         self.last_used = self.idle_timers.last_used
         self.draining: str | None = None
         """the target for which clients should open no new sessions (clause PL-11)"""
+        self.paused: str | None = None
+        """that target, once even its queued sessions must wait for it to be loaded again"""
         self.failures: dict[str, LoadFailure] = {}
         """by model"""
         self.draft_choices: dict[str, DraftChoice] = {}

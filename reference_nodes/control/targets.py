@@ -30,6 +30,8 @@ EVICTION_DELAY_S = 5.0
 MIN_IDLE_S = 0.5
 """An agent's next request follows at once. So a model must have been idle for as long as it takes to load, between this
 and :data:`EVICTION_DELAY_S`."""
+STAY_FACTOR, MAX_STAY_S = 5, 120.0
+"""A model with a queue serves it for this many times as long as it took to load, so that swaps waste little time."""
 DRAIN_NOTICE_S = 1.0
 """Seconds for clients to learn that a model is draining, and to open the sessions that they were preparing."""
 EVICTION_TIMEOUT_S = 600.0
@@ -75,6 +77,7 @@ def load_assigned_layers(state: NodeState, placement: ModelPlacement) -> Steps[N
             placement.load_started, began_at = True, state.now
             model = yield Load(name, state.location(name), span, state.context_of(name))
             placement.load_s = state.now - began_at
+            placement.stays_until = state.now + min(STAY_FACTOR * placement.load_s, MAX_STAY_S)
             if placement.capacity and span == ALL:  # The probe may have had no headers.
                 placement.capacity = replace(placement.capacity, gpu_share=model.gpu_share)
             yield from install(state, model, force=placement.urgent and state.is_standing(name))
@@ -131,13 +134,15 @@ def _drain(state: NodeState, model: Model, deadline: float) -> Steps[bool]:
     try:
         yield from state.sleep(DRAIN_NOTICE_S)
         while not state.reached(deadline):
+            if model.span == ALL and name in state.placements and state.reached(state.placements[name].stays_until):
+                state.paused = name
             may_be_used = model.role == Role.STAGE and name in state.placements
             if (not may_be_used or state.is_quiet(state.placements[name])) and (yield from unload(state, model)):
                 return True
             yield from state.sleep(RETRY_S)
         return False
     finally:
-        state.draining = None
+        state.draining = state.paused = None
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:

@@ -16,12 +16,13 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from reference_nodes.callers.caller import Caller
+from reference_nodes.callers.caller import Caller, Permission
 from reference_nodes.engine.drafts import Request
 from reference_nodes.engine.sidecar import Result, Sidecar, Update
-from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.access import Access, require
 from reference_nodes.http.base.asgi import ClientGone, error_response, read_body
 from reference_nodes.http.base.errors import ApiError, invalid
+from reference_nodes.http.base.routes import CALLER
 from reference_nodes.http.parsers.fields import Fields, parse_json
 from reference_nodes.http.transport.server import serve_app
 
@@ -36,15 +37,15 @@ async def serve_sidecar(sidecar: Sidecar, access: Access, listeners: list[trio.S
     async with trio.open_nursery() as nursery:
         nursery.start_soon(sidecar.expire_requests)
         # An engine keeps one connection through long prefills and idle hours. A full port still evicts idle ones.
-        await serve_app(partial(handle, sidecar, access), listeners, partial(_identify, access), idle_timeout_s=inf)
+        await serve_app(partial(handle, sidecar), listeners, partial(_identify, access), idle_timeout_s=inf)
 
 
-async def handle(sidecar: Sidecar, access: Access, scope: Scope, receive: Receive, send: Send) -> None:
+async def handle(sidecar: Sidecar, scope: Scope, receive: Receive, send: Send) -> None:
     """Handle one ASGI request."""
     http = HttpRequest(scope, receive)
     response: Response
     try:
-        access.check(http.headers)
+        require(scope[CALLER], Permission.API)
         response = JSONResponse(await _route(sidecar, http, await read_body(http)))
         if scope["path"] == "/drafts/step":
             response.background = BackgroundTask(sidecar.retry)
@@ -55,12 +56,8 @@ async def handle(sidecar: Sidecar, access: Access, scope: Scope, receive: Receiv
     await response(scope, receive, send)
 
 
-def _identify(access: Access, scope: Scope, source: str) -> Caller | None:
-    try:
-        access.check(Headers(scope=scope))
-    except ApiError:
-        return None
-    return Caller("client", source)
+async def _identify(access: Access, scope: Scope, source: str) -> Caller:
+    return access.authenticate(Headers(scope=scope), source)
 
 
 async def _route(sidecar: Sidecar, http: HttpRequest, body: bytes) -> dict[str, Any]:

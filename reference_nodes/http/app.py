@@ -15,10 +15,10 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dsdpmodels.base import UnsupportedModel
+from reference_nodes.callers.caller import Permission
 from reference_nodes.http.apis.anthropic import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.apis.embeddings import embedding_routes
 from reference_nodes.http.apis.llama_server import llama_server_routes
@@ -30,6 +30,7 @@ from reference_nodes.http.base.alternates import LinkHeaderMiddleware
 from reference_nodes.http.base.asgi import error_response
 from reference_nodes.http.base.errors import ApiError, from_request_error
 from reference_nodes.http.base.listing import ListedModel, all_models, describe_model
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.adapter import Api
 from reference_nodes.http.completion.endpoint import GenerationEndpoint, OpenAIApi
@@ -63,29 +64,29 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     health = Health(service)
     app = Starlette(
         routes=[
-            Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), methods=["POST"]),
-            Route("/v1/completions", GenerationEndpoint(service, COMPLETION), methods=["POST"]),
+            Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), Permission.API, ["POST"]),
+            Route("/v1/completions", GenerationEndpoint(service, COMPLETION), Permission.API, ["POST"]),
             *llama_server_routes(service),
-            Route("/v1/responses", ResponsesEndpoint(service), methods=["POST"]),
-            Route("/v1/messages", GenerationEndpoint(service, Messages), methods=["POST"]),
-            Route("/v1/messages/count_tokens", CountTokensEndpoint(service, CountTokensApi), methods=["POST"]),
-            Route("/api/chat", OllamaEndpoint(service, Ollama), methods=["POST"]),
-            Route("/api/generate", OllamaEndpoint(service, OllamaPrompt), methods=["POST"]),
-            Route("/api/pull", PullEndpoint(service, downloads), methods=["POST"]),
+            Route("/v1/responses", ResponsesEndpoint(service), Permission.API, ["POST"]),
+            Route("/v1/messages", GenerationEndpoint(service, Messages), Permission.API, ["POST"]),
+            Route("/v1/messages/count_tokens", CountTokensEndpoint(service, CountTokensApi), Permission.API, ["POST"]),
+            Route("/api/chat", OllamaEndpoint(service, Ollama), Permission.API, ["POST"]),
+            Route("/api/generate", OllamaEndpoint(service, OllamaPrompt), Permission.API, ["POST"]),
+            Route("/api/pull", PullEndpoint(service, downloads), Permission.API, ["POST"]),
             *embedding_routes(service),
             *model_routes(service),
-            Route("/v1/models", _models),
-            Route("/v1/models/{name:path}", _model),
+            Route("/v1/models", _models, Permission.API),
+            Route("/v1/models/{name:path}", _model, Permission.API),
             *chat_routes(service),
-            Route("/dsdp/models", list_models, methods=["GET"]),
-            Route("/dsdp/models", downloads, methods=["POST"]),
-            Route("/dsdp/wish", set_default_model, methods=["POST"]),
-            Route("/dsdp/cluster", status, methods=["GET"]),
+            Route("/dsdp/models", list_models, Permission.API),
+            Route("/dsdp/models", downloads, Permission.ADMIN, ["POST"]),
+            Route("/dsdp/wish", set_default_model, Permission.ADMIN, ["POST"]),
+            Route("/dsdp/cluster", status, Permission.API),
             *(guests.routes if guests else ()),
-            Route("/dsdp/tokens", JoinTokenEndpoint(service), methods=["POST"]),
-            *(Route(path, health, methods=["GET"]) for path in HEALTH_PATHS),
+            Route("/dsdp/tokens", JoinTokenEndpoint(service), Permission.ADMIN, ["POST"]),
+            *(Route(path, health, Permission.PUBLIC) for path in HEALTH_PATHS),
             *page_routes(),
-            Route("/metrics", _metrics),
+            Route("/metrics", _metrics, Permission.API),
         ],
         exception_handlers={
             ApiError: _refuse,
@@ -161,13 +162,11 @@ async def _unknown_route(http: Http, error: Exception) -> Response:
 
 async def _metrics(http: Http) -> Response:
     service: Service = http.app.state.service
-    service.access.check(http.headers)
     return Response(service.metrics.text(), media_type=CONTENT_TYPE_LATEST)
 
 
 async def _models(http: Http) -> Response:
     service: Service = http.app.state.service
-    service.access.check(http.headers)
     found = [_entry(service, model) for model in await all_models(service)]
     ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {"first_id": None, "last_id": None}
     # Some versions of Codex also require `models`, which may be empty.
@@ -176,7 +175,6 @@ async def _models(http: Http) -> Response:
 
 async def _model(http: Http) -> Response:
     service: Service = http.app.state.service
-    service.access.check(http.headers)
     return JSONResponse(_entry(service, await describe_model(service, http.path_params["name"])))
 
 

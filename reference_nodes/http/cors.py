@@ -19,7 +19,7 @@ class AllowedOriginsMiddleware:
         self._cors = CORSMiddleware(
             app,
             # Without a key, echo the origin and send `Vary`, so that no cache shares a response with other origins.
-            allow_origins=[] if access.api_key is None else ["*"],
+            allow_origins=["*"] if access.needs_key else [],
             allow_origin_regex=".*",
             allow_methods=["*"],
             allow_headers=["*"],

@@ -6,7 +6,6 @@ from math import inf
 from typing import Any
 
 import trio
-from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
@@ -50,7 +49,7 @@ class Health:
         body: dict[str, Any] = {"status": status}
         if problems := self._service.node.current_problems():
             body["problems"] = sorted(problems)
-        if found := for_client(self._service, Headers(scope=scope)):
+        if found := for_client(self._service, scope):
             body["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
         response = JSONResponse(body) if status == "ok" else JSONResponse(body, 503, retry_headers)
         await response(scope, receive, send)

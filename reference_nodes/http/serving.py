@@ -11,11 +11,11 @@ from starlette.datastructures import Headers
 from starlette.types import Scope
 
 from dsdproto.registry import Role
-from reference_nodes.callers.caller import OWNER, Caller
+from reference_nodes.callers.caller import Caller
+from reference_nodes.callers.usage import UsageLog
 from reference_nodes.config import ConfigError
 from reference_nodes.http.app import make_app
-from reference_nodes.http.base.access import Access
-from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.access import Access, named_key_in
 from reference_nodes.http.base.metrics import Metrics
 from reference_nodes.http.base.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
 from reference_nodes.http.base.service import Service
@@ -39,11 +39,15 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
     if config.encodes_images:
         serve_encoding(node, catalogue)  # With one catalogue, peers and HTTP clients share each encoder.
-    access = Access(options.api_key, options.page_key, options.allowed_origins)
     secret = None
     if options.api_key is not None:
         secret = await trio.to_thread.run_sync(api_key_secret, options.api_key, node.hello.cluster)
-    service = Service(node, options, access, catalogue, Metrics(node), cache_secret=secret)
+    access = Access(options.api_key, options.page_key, options.allowed_origins, secret, not options.is_local)
+    directory = node.identity.directory if node.identity else None
+    if directory is not None:
+        node.keys.open(directory, node.nursery)
+    usage = node.usage = UsageLog(directory)
+    service = Service(node, options, access, catalogue, Metrics(node), usage)
     guests = None if node.identity is None else GuestManager(service)
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]
@@ -57,24 +61,24 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(catalogue.watch)
+            nursery.start_soon(usage.run)
             nursery.start_soon(service.embeddings.follow_keep_alive, node.reports)
             if options.host in EVERYWHERE:
                 nursery.start_soon(_follow_address, node, options.host, port)
-            await serve_app(make_app(service, guests), listeners, partial(_identify, service.access))
+            await serve_app(make_app(service, guests), listeners, partial(_identify, service), is_public=_is_public)
     finally:
         node.api = node.guests.page = None
 
 
-def _identify(access: Access, scope: Scope, source: str) -> Caller | None:
-    """Return whose share a request counts against. Health probes and the web UI's files count against none."""
-    if scope["path"] in ("/", *HEALTH_PATHS) or scope["path"].startswith("/page/"):
-        return None
+async def _identify(service: Service, scope: Scope, source: str) -> Caller:
     headers = Headers(scope=scope)
-    for check, caller in ((access.check_change, OWNER), (access.check, Caller("client", source))):
-        with suppress(ApiError):
-            check(headers)
-            return caller
-    return None
+    named = await service.node.keys.current() if named_key_in(headers) else None
+    return service.access.authenticate(headers, source, named)
+
+
+def _is_public(scope: Scope) -> bool:
+    """Return whether a request is a health probe or for a file of the web UI."""
+    return scope["path"] in ("/", *HEALTH_PATHS) or scope["path"].startswith("/page/")
 
 
 async def _follow_address(node: Node, host: str, port: int) -> None:

@@ -436,12 +436,12 @@ class Link:
             case LinkUp() if self.lived:  # its models or roles have changed
                 self.peer = event.peer
                 if self.up:
-                    await self._host.post(replace(event, place=self._place()))
+                    await self._host.post(replace(event, place=self._place(), limited=self.certified is not None))
                     await owner.came_up(self)
             case LinkUp():
                 self.peer = event.peer
                 self._greeted = (trio.current_time() - self.since) / (2 if self.dialer else 1)
-                event = replace(event, place=self._place(), own=self._hello)
+                event = replace(event, place=self._place(), own=self._hello, limited=self.certified is not None)
                 refusal = owner.admit(self)
                 if refusal:
                     self.close(refusal)

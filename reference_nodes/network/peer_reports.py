@@ -18,6 +18,8 @@ from dsdproto._private_models import is_engine
 from dsdproto.identity import node_id_text
 from dsdproto.registry import MAX_PAYLOAD, Feature, ModelState, Role
 from dsdproto.wire.messages import MAX_MODELS, U32, KeepAlive, LocalModel, NodeReport, PeerReport
+from reference_nodes.callers import key_table
+from reference_nodes.callers.key_store import KeyStore
 from reference_nodes.cluster.model_names import variants_in
 from reference_nodes.cluster.model_settings import (
     ModelSettings,
@@ -46,8 +48,8 @@ KEEP_ALIVE_TTL_S = 3.0
 class PeerReports:
     """Exchanges one node's reports with its peers. ``compose`` returns the node's current report."""
 
-    def __init__(self, peers: Peers, compose: Callable[[], PeerReport]) -> None:
-        self._peers, self._compose = peers, compose
+    def __init__(self, peers: Peers, compose: Callable[[], PeerReport], keys: KeyStore) -> None:
+        self._peers, self._compose, self._keys = peers, compose, keys
         self._received: dict[Link, PeerReport] = {}
         self._sent: dict[Link, tuple[PeerReport, float]] = {}
         self._wake, self._arrived = trio.Event(), trio.Event()
@@ -90,9 +92,10 @@ class PeerReports:
     def take(self, link: Link, report: PeerReport) -> None:
         """Store a report that has passed :func:`dsdproto._placement.authorized`."""
         last = self._received.get(link, report)
-        self._received[link] = replace(
-            report, addresses=report.addresses or last.addresses, load=report.load or last.load, settings=None
-        )
+        addresses, load = report.addresses or last.addresses, report.load or last.load
+        self._received[link] = replace(report, addresses=addresses, load=load, settings=None, keys=None)
+        if report.keys:
+            self._keys.take(key_table.decode_table(report.keys))
         if report.settings:
             self.merge_settings(decode_table(report.settings))
         self._arrived.set()
@@ -144,8 +147,8 @@ class PeerReports:
     def _send(self, links: Collection[Link]) -> float:
         """Send the report on the links where it has changed, and return the time of the next check."""
         now, first = trio.current_time(), replace(self._compose(), keep_alive=self.keep_alive())
-        first = replace(first, settings=self._encoded_settings if first.node else None)
-        # The load goes only into a link's first report. Later ones repeat addresses and settings only after a change.
+        first = replace(first, settings=self._encoded_settings if first.node else None, keys=self._keys.encoded)
+        # The load goes only into a link's first report. Later ones repeat addresses and tables only after a change.
         again, full = next_poll(RECHECK_S), replace(first, load=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}
         for link in links:
@@ -158,6 +161,8 @@ class PeerReports:
                     changes = replace(changes, addresses=None)
                 if (last and last.settings == full.settings) or not _takes_large_frames(link):
                     changes = replace(changes, settings=None)
+                if (last and last.keys == full.keys) or not _takes_large_frames(link):
+                    changes = replace(changes, keys=None)
                 link.send(0, changes)
                 self._sent[link] = full, now + MIN_INTERVAL_S
         return again

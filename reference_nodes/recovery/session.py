@@ -119,6 +119,8 @@ class RetryLoop:
         failure = replace(failure, text=with_names(self.node, failure.text))
         if (timeout_s := self._timeout_s(failure)) is None:
             return session.fail(failure)
+        if session.opened is None and failure.code == ErrorCode.MODEL_UNAVAILABLE and self.node.is_evicted(self._model):
+            self._recovery.note_progress()  # It was queued, and another model has its turn.
         if not self._recovery.note_loss():
             text = f"{failure.text}, {self._recovery.num_losses} times without progress"
             return session.fail(replace(failure, text=text))

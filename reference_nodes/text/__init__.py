@@ -3,5 +3,5 @@
 The modules here describe a request and a vocabulary. The packages ``models``, ``prompt``, ``images`` and ``response``
 build on them, in that order.
 
-May import ``callers``, ``client``, ``text.grammar`` and what those import.
+May import ``client``, ``text.grammar`` and what those import.
 """

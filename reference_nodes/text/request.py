@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
+from reference_nodes.callers.caller import Caller, current_caller
 from reference_nodes.client import LEADER_WAIT, PATIENCE
 from reference_nodes.text.grammar.structured_output import OutputGrammar
 from reference_nodes.text.grammar.tools import ToolSettings
@@ -120,8 +122,6 @@ class Request:
     """Seconds to wait for a leader."""
     patience: float = PATIENCE
     """Seconds that a response waits for a lost machine that no other can replace; see ``open_session``."""
-    guest: bytes | None = None
-    """Node ID of the guest that sent the request, which may draft for its own response."""
     whole_calls: bool = False
     """Whether the API sends each tool call in one piece, even in a stream."""
     retention_s: int | None = None
@@ -130,8 +130,9 @@ class Request:
     """Whether to keep the text out of disk caches, even if the node allows them."""
     cache_prompt: bool = field(default=True, kw_only=True)
     """Whether to use the prefix cache at all."""
-    cache_secret: bytes | None = field(default=None, repr=False, kw_only=True)
-    """Machines whose requests have the same secret share their cache domains. None keeps them to this node."""
+    caller: Caller = field(default_factory=current_caller.get, kw_only=True)
+    received: float = field(default_factory=time.perf_counter, compare=False, repr=False, kw_only=True)
+    """When it was parsed, by ``time.perf_counter``."""
     prefix: ResponsePrefix | None = None
     """A partial response to ``messages``. The output continues it, and does not repeat it."""
     chat_defaults: bool = False
@@ -156,3 +157,8 @@ class Request:
     """Whether the generated tokens are discarded, because the client wants only the echo."""
     token_ids: bool = field(default=False, kw_only=True)
     """Whether to return the token IDs of the prompt and the response."""
+
+    @property
+    def guest(self) -> bytes | None:
+        """Node ID of the guest that sent the request, which may draft for its own response."""
+        return self.caller.key if self.caller.kind == "guest" and isinstance(self.caller.key, bytes) else None

@@ -10,7 +10,7 @@ import enum
 from collections.abc import Callable
 from typing import TypeVar
 
-from reference_nodes.callers.caller import FairThreads
+from reference_nodes.callers.shares import FairThreads
 from reference_nodes.text.request import Request
 from reference_nodes.text.schema.nesting import size_of
 

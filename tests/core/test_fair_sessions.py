@@ -83,7 +83,7 @@ def test_one_leader_cannot_take_all_verifier_slots(limits, session_seconds, shar
     assert local_only.send_many(LOCAL_FAR, ASSIGN, total + 1) == total
     for link in NAMES:
         worker.machine.handle(LinkDown(link, "gone"), 0.0)
-    assert not worker.machine.node_ids
+    assert not worker.machine.peers
 
 
 def test_evicted_idle_sessions_count_against_their_leader():

@@ -1,6 +1,7 @@
 """`--allow-origin`: which web pages and desktop apps may use a server without an API key."""
 
 import re
+from functools import partial
 
 import httpx
 import pytest
@@ -11,6 +12,7 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.errors import ApiError
+from tests.support.access import check, check_change
 from tests.support.http_node import http_server
 
 ALLOWED = ("http://localhost:*", "app://*", "https://Chat.example/")
@@ -49,16 +51,16 @@ def test_the_403_names_the_option(client, origin):
 
 
 @pytest.mark.parametrize(
-    ("check", "code"),
+    ("attempt", "code"),
     [
-        (Access(allowed_origins=("*",)).check, "host_not_allowed"),
-        (Access("key", allowed_origins=("*",)).check, "invalid_api_key"),
-        (Access(None, "admin", ("*",)).check_change, "page_key_needed"),
+        (partial(check, Access(allowed_origins=("*",))), "host_not_allowed"),
+        (partial(check, Access("key", allowed_origins=("*",))), "invalid_api_key"),
+        (partial(check_change, Access(None, "admin", ("*",))), "page_key_needed"),
     ],
 )
-def test_other_checks_still_apply(check, code):
+def test_other_checks_still_apply(attempt, code):
     with pytest.raises(ApiError) as caught:
-        check({"host": "chat.example", "origin": "https://chat.example"})
+        attempt({"host": "chat.example", "origin": "https://chat.example"})
     assert caught.value.code == code
 
 
@@ -72,7 +74,7 @@ def test_a_malformed_origin_is_rejected(origin):
 def test_the_option_that_an_error_recommends_admits_the_request(origin):
     headers = {"host": "localhost", "sec-fetch-site": "cross-site"} | ({"origin": origin} if origin else {})
     with pytest.raises(ApiError) as caught:
-        Access(allowed_origins=("app://other",)).check(headers)
+        check(Access(allowed_origins=("app://other",)), headers)
     (advised,) = re.findall(r"--allow-origin '?([^'`]+)", str(caught.value))
     options = HttpOptions(port=0, allowed_origins=(origin if advised == "ORIGIN" else advised,))
-    assert Access(allowed_origins=options.allowed_origins).check(headers) is None
+    assert check(Access(allowed_origins=options.allowed_origins), headers) is None

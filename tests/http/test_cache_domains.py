@@ -1,13 +1,12 @@
 """Which HTTP requests share cached prefixes, when several machines accept them."""
 
-from contextvars import copy_context
 from dataclasses import replace
 from types import SimpleNamespace
 
 import httpx
 
 from dsdproto.registry import Role
-from reference_nodes.callers.caller import Caller, current_caller
+from reference_nodes.callers.caller import Caller
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http.completion.request import read_completion
 from reference_nodes.node import open_node
@@ -58,16 +57,15 @@ async def test_the_owner_shares_no_prefix_with_other_callers(tmp_path):
                 assert [await other(**salt), await other(**salt)] == [False, True]
 
 
-def test_guest_domain_does_not_depend_on_the_api_key(tmp_path):
+def test_a_guest_has_its_own_domain(tmp_path):
     node = SimpleNamespace(identity=LiveCluster.create(tmp_path).identity())
-    guest = replace(read_completion(BODY), guest=b"g" * 32)
-    assert session_domain(node, replace(guest, cache_secret=b"s" * 32)) == session_domain(node, guest)
+    guest = replace(read_completion(BODY), caller=Caller("guest", b"g" * 32))
+    keyless = replace(guest, caller=Caller("client", "127.0.0.1"))
+    assert len({session_domain(node, each) for each in (guest, keyless, read_completion(BODY))}) == 3
 
 
 def test_api_key_domain_known_answer():
     """All versions in a cluster must agree on it. The value is from `openssl kdf` and `openssl mac`."""
-    request = replace(read_completion(BODY), cache_secret=api_key_secret("key", b"c" * 16), cache_salt="salt")
-    context = copy_context()
-    context.run(current_caller.set, Caller("client"))
-    domain = context.run(session_domain, None, request)
+    caller = Caller("client", secret=api_key_secret("key", b"c" * 16))
+    domain = session_domain(None, replace(read_completion(BODY), caller=caller, cache_salt="salt"))
     assert domain.hex() == "0954112eef07b5666354ad9f117cafa2e7b5d315a72c8edb0b6344d6724da1d1"

@@ -14,7 +14,8 @@ from starlette.responses import Response
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
 from dsdproto.registry import Role
-from reference_nodes.callers.caller import OWNER, Caller, FairThreads, current_caller
+from reference_nodes.callers.caller import OWNER, Caller, current_caller
+from reference_nodes.callers.shares import FairThreads
 from reference_nodes.http.base import body_budget
 from reference_nodes.http.base.asgi import MAX_BODY, read_body, while_connected
 from reference_nodes.http.base.body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
@@ -31,9 +32,13 @@ needs_second_loopback_address = pytest.mark.skipif(sys.platform == "darwin", rea
 
 @pytest.fixture
 def config(tmp_path, monkeypatch):
-    for name, value in {"MAX_CONNECTIONS": 17, "OWNER_CONNECTIONS": 1, "SPARE_CONNECTIONS": 4}.items():
+    for name, value in {"MAX_CONNECTIONS": 19, "SPARE_CONNECTIONS": 3}.items():
         monkeypatch.setattr(server, name, value)
     return LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER)
+
+
+def reach(caller):
+    return int(BUDGET_BYTES * caller.rights.reach)
 
 
 async def connect(site, address, source):
@@ -107,7 +112,8 @@ def test_bodies_stay_within_the_budget_and_all_get_their_turn(bursts):
         reservation = Reservation(caller)
         await reservation.acquire(size)
         held[caller] += size
-        assert held.total() <= BUDGET_BYTES[caller.kind] and held[caller] <= BUDGET_BYTES[caller.kind] / 2
+        assert held.total() <= BUDGET_BYTES and held[caller] <= reach(caller) / 2
+        assert sum(size for each, size in held.items() if reach(each) <= reach(caller)) <= reach(caller)
         await trio.sleep(1)
         held[caller] -= size
         reservation.release()
@@ -126,7 +132,7 @@ def test_bodies_stay_within_the_budget_and_all_get_their_turn(bursts):
 @in_trio
 async def test_chunked_body_counts_against_the_budget(monkeypatch, length):
     monkeypatch.setattr(body_budget, "WAIT_TIMEOUT_S", 0)
-    monkeypatch.setitem(BUDGET_BYTES, "client", MAX_BODY)
+    monkeypatch.setattr(body_budget, "BUDGET_BYTES", MAX_BODY)
 
     async def receive():
         return {"type": "http.request", "body": bytes(SMALL_BODY), "more_body": True}
@@ -162,8 +168,7 @@ async def test_threads_serve_callers_in_turn():
             nursery.start_soon(submit, caller)
             await wait_all_tasks_blocked()
         release.set()
-    assert order[:3] == [GUEST, CLIENT, OWNER]
-    assert [each for each in order if each.kind == "guest"] == [GUEST, OTHER_GUEST] * 3
+    assert order == [GUEST, GUEST, OTHER_GUEST, CLIENT, OWNER, GUEST, OTHER_GUEST, CLIENT, OTHER_GUEST, CLIENT]
 
 
 @in_trio
@@ -191,10 +196,10 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
 async def test_a_release_admits_every_waiting_body_that_fits():
     caller = Caller("client", "127.0.0.1")
     large = Reservation(caller)
-    await large.acquire(BUDGET_BYTES["client"] // 4)
+    await large.acquire(reach(caller) // 4)
     async with trio.open_nursery() as nursery:
         for _ in range(2):
-            nursery.start_soon(Reservation(caller).acquire, BUDGET_BYTES["client"] // 7)
+            nursery.start_soon(Reservation(caller).acquire, reach(caller) // 7)
         await wait_all_tasks_blocked()
         assert len(nursery.child_tasks) == 2
         large.release()

@@ -12,6 +12,7 @@ from reference_nodes.http.base.errors import ApiError
 from reference_nodes.text.models.catalogue import Catalogue
 from reference_nodes.text.models.resolver import ClusterModels
 from tests.http.plain_requests import CHAT, HELLO
+from tests.support.access import check
 from tests.support.http_node import http_server
 
 KEY = "s3:cret"
@@ -54,7 +55,7 @@ def basic(login, **headers):
     "headers", [basic("user:k"), basic(":k"), basic("k:"), basic("a:k", origin="http://node:7180")]
 )
 def test_key_as_basic_credentials(headers):
-    Access("k").check(headers)
+    check(Access("k"), headers)
     assert key_of(headers) == "k"
 
 
@@ -71,7 +72,7 @@ def test_key_as_basic_credentials(headers):
 )
 def test_wrong_or_cross_origin_basic_credentials(headers):
     with pytest.raises(ApiError) as caught:
-        Access("k").check(headers)
+        check(Access("k"), headers)
     # A Basic challenge would make browsers ask for credentials and remember them.
     assert (caught.value.status, caught.value.headers) == (401, {"WWW-Authenticate": "Bearer"})
 
@@ -79,4 +80,4 @@ def test_wrong_or_cross_origin_basic_credentials(headers):
 @given(st.text())
 def test_malformed_basic_credentials_get_401(credentials):
     with pytest.raises(ApiError):
-        Access("k" * 32).check({"authorization": f"Basic {credentials}"})
+        check(Access("k" * 32), {"authorization": f"Basic {credentials}"})

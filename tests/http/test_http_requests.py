@@ -18,6 +18,7 @@ from reference_nodes.http.completion.request import LABELS, NO_OP_VALUES, read_c
 from reference_nodes.http.parsers.fields import read_json
 from reference_nodes.http.webui.cluster_summary import cluster_view
 from reference_nodes.text.parsing.output_decoder import StopCutter
+from tests.support.access import check, check_change
 
 HELLO = {"role": "user", "content": "hello"}
 
@@ -295,7 +296,7 @@ LOCAL_HEADERS = {"host": "127.0.0.1:7180"}
     ],
 )
 def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> None:
-    Access().check(headers)
+    check(Access(), headers)
 
 
 @pytest.mark.parametrize(
@@ -314,20 +315,20 @@ def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> 
     ],
 )
 def test_cross_origin_pages_are_rejected(headers: dict[str, str]) -> None:
-    assert expect_api_error(Access(page_key="p").check, headers).status == 403
-    Access(page_key="p").check(headers | {"authorization": "Bearer p"})
+    assert expect_api_error(check, Access(page_key="p"), headers).status == 403
+    check(Access(page_key="p"), headers | {"authorization": "Bearer p"})
 
 
 def test_keys() -> None:
     access = Access("user", "owner")
     with_key = lambda key: LOCAL_HEADERS | {"authorization": f"Bearer {key}"}  # noqa: E731
     for key in ("user", "owner"):
-        access.check(with_key(key))
+        check(access, with_key(key))
     for headers in (LOCAL_HEADERS, with_key("é"), with_key(""), LOCAL_HEADERS | {"authorization": "Basic user"}):
-        assert expect_api_error(access.check, headers).status == 401
-    access.check_change(with_key("owner"))
-    assert expect_api_error(access.check_change, with_key("user")).status == 403
-    assert expect_api_error(Access().check_change, with_key("")).status == 403
+        assert expect_api_error(check, access, headers).status == 401
+    check_change(access, with_key("owner"))
+    assert expect_api_error(check_change, access, with_key("user")).status == 403
+    assert expect_api_error(check_change, Access(), with_key("")).status == 403
 
 
 def test_non_loopback_address_needs_a_key() -> None:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 import trio
+from starlette.datastructures import Headers
 from trio.testing import MockClock, open_stream_to_socket_listener
 
 from dsdplab.bench.random_models import random_model, write_folder
@@ -25,6 +26,7 @@ from reference_nodes.engine.process import offer_of
 from reference_nodes.engine.sidecar import Sidecar, sidecar_leader_config
 from reference_nodes.engine.sidecar_http import MAX_WAIT_MS, handle, serve_sidecar
 from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.routes import CALLER
 from reference_nodes.node import open_node
 from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
 from tests.support.manual import DOCS, section
@@ -53,7 +55,12 @@ async def open_sidecar(api_key=None, peers=()):
     async with open_node(config, seats=verifier) as node:
         sidecar = Sidecar(node, verifier, IDLE_TIMEOUT_S)
         node.nursery.start_soon(sidecar.expire_requests)
-        transport = httpx.ASGITransport(partial(handle, sidecar, Access(api_key)))
+
+        async def app(scope, receive, send):
+            scope[CALLER] = Access(api_key).authenticate(Headers(scope=scope), "127.0.0.1")
+            await handle(sidecar, scope, receive, send)
+
+        transport = httpx.ASGITransport(app)
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost/drafts") as http:
             yield http, node.host.machine.roles[Role.LEADER]
 

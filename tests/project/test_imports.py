@@ -66,11 +66,11 @@ dsdpmodels._image_tokens
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.about reference_nodes.active_requests reference_nodes.addresses reference_nodes.callers
-    reference_nodes.cluster.placement reference_nodes.disk_cache reference_nodes.drafter_status reference_nodes.errors
-    reference_nodes.host_info reference_nodes.paths reference_nodes.polling reference_nodes.problems
-    reference_nodes.request_error reference_nodes.sessions reference_nodes.text.schema
-reference_nodes.local reference_nodes.text.parsing
+reference_nodes.about reference_nodes.active_requests reference_nodes.addresses reference_nodes.cluster.placement
+    reference_nodes.disk_cache reference_nodes.drafter_status reference_nodes.errors reference_nodes.host_info
+    reference_nodes.paths reference_nodes.polling reference_nodes.problems reference_nodes.request_error
+    reference_nodes.sessions reference_nodes.text.schema
+reference_nodes.callers reference_nodes.local reference_nodes.text.parsing
 reference_nodes.cluster reference_nodes.text.grammar reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
 reference_nodes.draft_models reference_nodes.network reference_nodes.receipts

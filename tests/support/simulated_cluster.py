@@ -292,12 +292,13 @@ class Cluster:
         logprobs: int | None = None,
         receipt: bool = False,
         retention_s: int | None = None,
+        caller: bytes | None = None,
     ) -> bytes:
         """Open a session from the client node; returns its id."""
         session = len(self.streams).to_bytes(16, "big")
         client = Client(session, contract, drafters, origins, domain=domain, followers=followers)
         client.logprobs, client.receipt = logprobs, receipt
-        client.retention_s = retention_s
+        client.retention_s, client.caller = retention_s, caller
         self.streams[session] = []
         self.origins[session] = b""
         node = self.world.nodes["client"]

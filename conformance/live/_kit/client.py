@@ -111,6 +111,7 @@ async def open_stream(
     retention_s: int | None = None,
     disk: int | None = None,
     branches: tuple[int, ...] | None = None,
+    caller: bytes | None = None,
     peer: Peer | None = None,
     **hello: Any,
 ) -> Stream:
@@ -130,6 +131,7 @@ async def open_stream(
         retention_s=retention_s,
         disk=disk,
         branches=branches,
+        caller=caller,
     )
     return Stream(peer, await peer.open(message), session, origins, logprobs=logprobs)
 

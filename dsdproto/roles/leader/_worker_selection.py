@@ -366,6 +366,7 @@ def assign_for(
         disk=1 if session.disk and peer.has(Feature.DISK) else None,
         branches=session.branches if peer.has(Feature.CHECKPOINTS) else None,
         client=session.opened_by if session.domain and peer.has(Feature.CLEARING) else None,
+        caller=session.caller if peer.has(Feature.CALLERS) else None,
     )
 
 

@@ -11,7 +11,7 @@ from hashlib import sha256
 from dsdproto._replicas import weights_in_text
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key
 from dsdproto.errors import PeerError
-from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
+from dsdproto.policy.fair_share import may_queue, tag_from
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.leader import _worker_selection, commit, shared_prefixes, workers
@@ -32,7 +32,9 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     # This node's own client opens sessions only for the requests that it has accepted.
     if leader.leaves and key[0] != LOCAL_FAR and not leader.continuations.includes(key[0], contract, now):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", "this leader is shutting down and accepts no new sessions")
-    if text := _overload(leader, key[0]):
+    is_own = key[0] in (LOCAL_NEAR, LOCAL_FAR)
+    caller = message.caller if is_own else tag_from(leader.links[key[0]].up, message.caller)
+    if text := _overload(leader, caller):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", text, retry=leader.turnover.come_back(now, len(leader.sessions)))
     if message.session in leader.sessions:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", f"session {message.session.hex()} is open already")
@@ -61,7 +63,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.retention_s = message.retention_s if session.domain else None
     session.disk = bool(message.disk and session.domain)
     session.opened_by = client
-    session.branches = message.branches
+    session.branches, session.caller = message.branches, caller
     if message.remember and session.domain is not None:
         # Drafters may store the response, under a hash of the cache domain.
         # With the domain itself, they could probe verifiers for its cached prompts.
@@ -87,21 +89,18 @@ def sessions_of(leader: LeaderState, client: bytes) -> list[Session]:
     return [each for each in leader.sessions.values() if each.client is not None and each.client[0] in links]
 
 
-def _overload(leader: LeaderState, link: int) -> str:
-    """Return why the client on ``link`` gets no further session, or an empty string.
+def _overload(leader: LeaderState, caller: bytes | None) -> str:
+    """Return why a caller gets no further session, or an empty string.
 
-    The last free sessions are reserved for other clients. The leader's own node may take them all.
+    The last free sessions are reserved for other callers. The leader's own node may take them all without a tag.
     """
     count = len(leader.sessions)
     free = leader.config.max_sessions - count
     if free <= 0:
         return f"{count} sessions, which is this leader's limit"
-    if link in (LOCAL_NEAR, LOCAL_FAR) or within_share(count, free, GATEWAY_RATIO):
+    if caller is None or may_queue(caller, [each.caller or b"" for each in leader.sessions.values()], free):
         return ""
-    held = len(sessions_of(leader, leader.links[link].node_id))
-    if within_share(held, free, GATEWAY_RATIO):
-        return ""
-    return f"this client has {held} sessions, which is its share of this leader's limit"
+    return "this caller has its share of this leader's sessions"
 
 
 def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:

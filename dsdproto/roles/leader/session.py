@@ -365,6 +365,8 @@ class Session:
     """whether verifiers may store its prefix on disk (clause DK-1)"""
     branches: tuple[int, ...] | None = None
     """the ``branches`` field of OPEN"""
+    caller: bytes | None = None
+    """the tag for its verifiers (clause CA-2)"""
     replica_ids: frozenset[str] = frozenset()
     """weight ids of the replicas that may continue it; empty if it is bound to one target (clauses RP-2, RP-4)"""
     profiles: set[bytes] = field(default_factory=set)

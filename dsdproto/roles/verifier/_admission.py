@@ -99,13 +99,8 @@ class AdmissionQueue(Generic[S]):
 
     def late(self, now: float) -> list[tuple[S, PeerError]]:
         """Return the sessions that were never admitted and have exceeded ``max_wait``, each with its error."""
-        found: list[tuple[S, PeerError]] = []
-        for session in self.admission.waiting:
-            if now < session.since + self.max_wait:
-                break  # The queue is in arrival order.
-            if not session.assigned:
-                found.append((session, self._full(now)))
-        return found
+        late = [each for each in self.admission.waiting if now >= each.since + self.max_wait and not each.assigned]
+        return [(session, self._full(now)) for session in late]
 
     def _full(self, now: float) -> PeerError:
         running, waiting = len(self.admission.inside), len(self.admission.waiting)

@@ -5,14 +5,15 @@ Active sessions come before standby copies and audits of the sessions that other
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
 
 from dsdproto.effects import Key
 from dsdproto.policy.batching import Batching, next_prefill
+from dsdproto.policy.fair_share import least_served
 from dsdproto.roles.verifier.followers import FOLLOWER_CHUNK_SIZE, Follower, Followers
-from dsdproto.roles.verifier.session import CacheJob, Session
+from dsdproto.roles.verifier.session import CacheJob, Session, tag_of
 from dsdproto.roles.work import ExportItem
 from dsdproto.wire.messages import Verify
 
@@ -46,16 +47,18 @@ def next_task(
     now: float,
     most: int | None = None,
     piped: Session | None = None,
+    use: Callable[[bytes], float] = lambda _: 0.0,
 ) -> Task | None:
     """Return the next task, or None. Standby work gets idle time, or a minimum share if there is none (clause V-16).
 
-    :param queue: sessions with a request, oldest first.
+    :param queue: sessions with a request, in the order in which to score them.
     :param inside: admitted sessions.
     :param waiting: sessions to skip, for example because another session is prefilling their shared prefix.
     :param piece: prefill chunk size, in positions.
     :param last: the session that was prefilled last.
     :param most: maximum sessions to score. The others go into a concurrent forward pass.
     :param piped: the session in a pipelined prefill, which is not scored until that has ended.
+    :param use: returns a caller's recent use. The one that has had least is prefilled.
     """
     if followers.overdue(now) and (task := _follower_task(followers, waiting, now)) is not None:
         return task
@@ -71,7 +74,7 @@ def next_task(
         for session in runnable.values()
         if session is piped or (session.is_behind(piece) and session not in scored)
     }
-    key = next_prefill(needs_prefill, last)
+    key = next_prefill([each.key for each in least_served(list(needs_prefill.values()), tag_of, use)], last)
     if not batch and key is None:
         return _follower_task(followers, waiting, now)
     return Task(batch, prefill=None if key is None else needs_prefill[key])

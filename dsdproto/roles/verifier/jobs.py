@@ -13,6 +13,7 @@ from functools import partial
 
 from dsdproto.effects import Compute, SetTimer
 from dsdproto.errors import PeerError
+from dsdproto.policy.fair_share import fair_order
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, next_chunk, wait_for_grammars
@@ -20,7 +21,7 @@ from dsdproto.roles.verifier._task_selection import Task, next_task
 from dsdproto.roles.verifier.followers import FOLLOW, FOLLOWER_CHUNK_SIZE, IDLE_AFTER_S
 from dsdproto.roles.verifier.leaving import refuse, release_kv_state
 from dsdproto.roles.verifier.requests import on_admitted
-from dsdproto.roles.verifier.session import CacheJob, Job, Session, score_item
+from dsdproto.roles.verifier.session import CacheJob, Job, Session, score_item, tag_of
 from dsdproto.roles.verifier.state import BEGIN, VerifierState
 from dsdproto.roles.work import PrefillItem
 
@@ -129,8 +130,10 @@ def _choose_task(verifier: VerifierState, now: float) -> Task | None:
         blocked |= verifier.followers.all.keys()
     max_batch, batching = verifier.together, verifier.batching
     pipelined = verifier.pipeline.session
+    queue = fair_order(verifier.requests, tag_of, lambda _: 0.0)  # If not all fit into one pass, callers take turns.
+    use = verifier.queue.admission.use.of
     task = next_task(
-        verifier.requests, admitted, verifier.followers, blocked, batching, chunk_size, last, now, max_batch, pipelined
+        queue, admitted, verifier.followers, blocked, batching, chunk_size, last, now, max_batch, pipelined, use
     )
     if task is not None:
         return task
@@ -147,7 +150,7 @@ def _update_admission(verifier: VerifierState, now: float) -> None:
     """Admit, evict and time out sessions before the next job."""
     admitted, evicted = verifier.queue.settle(now, verifier.out)
     for session in evicted:
-        session.away = session.idle_since is not None
+        session.away = not (verifier.queue.admission.place(session) or any(session is each for each in admitted))
         release_kv_state(verifier, session)
     for session in admitted:
         on_admitted(verifier, session, now)

@@ -70,7 +70,7 @@ class Verifier(VerifierState):
                 for key in [key for key in self.sessions if key[0] == event.link]:
                     leaving.link_lost(self, key, now)
                 self.queue.features.pop(event.link, None)
-                self.node_ids.pop(event.link, None)
+                self.peers.pop(event.link, None)
                 self.announcer.leaders.discard(event.link)
                 self.pipeline.down(event.link)
                 self.assistant.handle(event, self.busy, now)
@@ -89,7 +89,7 @@ class Verifier(VerifierState):
                     self.queue.has_read(self.sessions[key], now, self.out)  # Report a complete prefill.
             case LinkUp():
                 self.queue.features[event.link] = event.features
-                self.node_ids[event.link] = event.peer.node_id
+                self.peers[event.link] = event
                 self.pipeline.up(event)
                 self.assistant.handle(event, self.busy, now)
                 self.announcer.meet(event, self._load(), now, self.out)  # Send the load to a new leader.
@@ -119,6 +119,11 @@ class Verifier(VerifierState):
         self.announcer.leaves = now + within
         self.announcer.tell(self._load(), now, self.out, at_once=True)
         return self.taken()
+
+    def pause(self, is_paused: bool, now: float) -> list[Effect]:
+        """Stop or resume admitting sessions, so that the model can be unloaded without serving its whole queue."""
+        self.queue.admission.is_paused, self.queue.admission.look_again = is_paused, 0.0
+        return self._advance(now)
 
     def clear_cache(self, clients: Collection[bytes], now: float) -> list[Effect]:
         """Forget the cached prefixes of the clients with these node ids, except for files (clause DK-9)."""

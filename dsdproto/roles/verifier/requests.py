@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from dsdproto.effects import LOCAL_FAR, Computed, Key, Send
 from dsdproto.errors import PeerError
-from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
+from dsdproto.policy.fair_share import caller_of, may_queue, tag_from
 from dsdproto.registry import ErrorCode, Method, Scope
 from dsdproto.roles.signing import check_notary
 from dsdproto.roles.verifier._probes import Probe, is_probe
@@ -45,9 +45,10 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     if count >= verifier.config.max_sessions + verifier.config.max_waiting:
         text = f"cannot accept more than {count} sessions, which is this verifier's limit"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
-    leader = verifier.node_ids.get(key[0], b"")
-    if audit is None and key[0] != LOCAL_FAR:  # This node's own leader has no quota.
-        _check_quota(verifier, leader, bool(assign.follow), now)
+    peer = verifier.peers.get(key[0])
+    leader, caller = (peer.peer.node_id, tag_from(peer, assign.caller)) if peer else (b"", assign.caller or b"")
+    if audit is None and (key[0] != LOCAL_FAR or assign.caller):  # This node's own leader has no quota.
+        _check_quota(verifier, caller, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
         text = "this verifier's model is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
@@ -66,7 +67,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session.leader, session.assist = leader, assign.assist
     session.retention_s = assign.retention_s
     session.disk = bool(assign.disk and assign.domain)
-    session.client = assign.client
+    session.client, session.caller = assign.client, caller
     session.hints = assign.branches or ()
     compile_effects = opening(session)  # Compile its grammar, if it has one.
     session.opening = bool(compile_effects)
@@ -91,17 +92,17 @@ def _shared_timings(verifier: VerifierState, now: float) -> tuple[int, ...] | No
     return verifier.probe.timings(now)
 
 
-def _check_quota(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
-    """Raise PeerError if a leader is over its fair share of session slots. Evicted idle sessions still count."""
-    own = [key for key, session in verifier.sessions.items() if session.leader == leader]
-    served = sum([key not in verifier.followers.all for key in own])
+def _check_quota(verifier: VerifierState, caller: bytes, follow: bool, now: float) -> None:
+    """Raise PeerError if a caller is over its fair share of session slots. Evicted idle sessions still count."""
+    held = [session.caller for key, session in verifier.sessions.items() if key not in verifier.followers.all]
     # Standby sessions yield to active ones, but a VERIFY makes them active without another check.
-    held = len(own) if follow else served
-    free = verifier.config.max_sessions + verifier.config.max_waiting - verifier.served - (held - served)
+    standbys = [each.session.caller for each in verifier.followers.all.values()] if follow else []
+    standbys = [each for each in standbys if caller_of(each) == caller_of(caller)]
+    free = verifier.config.max_sessions + verifier.config.max_waiting - verifier.served - len(standbys)
     if (queue_slots := verifier.queue.free_places) > 0:  # A full queue gives its own refusal.
         free = min(free, queue_slots)
-    if not within_share(held, free, GATEWAY_RATIO):
-        text = f"session refused: this leader has {held} sessions, which is its share of this verifier's limit"
+    if not may_queue(caller, [*held, *standbys], free):
+        text = "session refused: its caller has its share of this verifier's sessions"
         retry = verifier.queue.turnover.come_back(now, len(verifier.queue.admission.inside))
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=retry)
 

@@ -42,6 +42,7 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
         # Only work for active sessions counts as load in the CAPACITY reports to leaders.
         verifier.followers.served = now
         verifier.announcer.worked(now - begun)
+        _charge(verifier, job, event.result, now - begun, now)
     else:
         _on_follower_result(verifier, job, job.follower, event, now)
         return
@@ -76,6 +77,14 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
             waited += max(0.0, now - job.started - done.seconds) if job.prefill is not None else 0.0
             verifier.out.append(Send(*session.key, _verdict(verifier, session, walk, done, waited)))
             session.answered = None if session.ended else now
+
+
+def _charge(verifier: VerifierState, job: Job, done: VerifyDone | None, seconds: float, now: float) -> None:
+    """Add a job's duration to the recent use of its sessions' callers."""
+    work = [(session.caller, session.rows) for session in job.sessions]
+    if job.prefill is not None:
+        work.append((job.prefill.caller, max(_computed_positions(job, done) - sum([x for _, x in work]), 1)))
+    verifier.queue.admission.use.charge(work, seconds, now)
 
 
 def _on_cache_result(verifier: VerifierState, job: CacheJob, event: Computed, now: float) -> None:

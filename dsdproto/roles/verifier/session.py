@@ -105,6 +105,8 @@ class Session:
     _names: list[bytes] = field(default_factory=list, repr=False)
     client: bytes | None = None
     """the ``client`` field of ASSIGN"""
+    caller: bytes = b""
+    """the tag of whom it serves (clause CA-1)"""
     shared_branch: int = 0
     """one of ``branches`` at which an earlier prompt diverges, although no hint predicted it"""
     own_chain: tuple[int, ...] = ()
@@ -224,6 +226,10 @@ class Job:
     """the job's local share of ``prefill``, if that is pipelined across stages"""
     cache: CacheJob | None = None
     """set if the job only works for the prefix cache"""
+
+
+def tag_of(session: Session) -> bytes:
+    return session.caller
 
 
 def score_item(session: Session, request: Verify | None, max_context: int, judges: bool = False) -> ScoreItem:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from dsdproto.effects import Key, Speaker
+from dsdproto.effects import Key, LinkUp, Speaker
 from dsdproto.policy._batch_delay import BatchDelay
 from dsdproto.policy._continuations import Continuations
 from dsdproto.policy._prefill_chunking import ChunkSizer
@@ -21,7 +21,7 @@ from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
 from dsdproto.roles.verifier.followers import Followers
-from dsdproto.roles.verifier.session import Job, Session
+from dsdproto.roles.verifier.session import Job, Session, tag_of
 
 BEGIN = "begin"
 """Timer: the batching delay is over, so the next job may begin."""
@@ -66,8 +66,8 @@ class VerifierState(Speaker):
     """adapts the prefill chunk size to measured durations"""
     pipeline: Pipeline = field(default_factory=Pipeline)
     """prefill for which other machines compute the later layers"""
-    node_ids: dict[int, bytes] = field(default_factory=dict)
-    """peer's node id, by link"""
+    peers: dict[int, LinkUp] = field(default_factory=dict)
+    """by link"""
     assistant: Assistant = field(default_factory=Assistant)
     """computes layers for another verifier's prefill while this one is idle"""
     # The running or latest speed test: a short session with which a leader times this verifier.
@@ -81,7 +81,7 @@ class VerifierState(Speaker):
         self.pieces.limit = config.prefill_chunk
         self.exchange = Exchange(config.state, config.transferring)
         self.tiers = Tiers(config, self.memory, self.exchange)
-        admission: Admission[Session] = Admission(config.max_sessions, config.positions)
+        admission: Admission[Session] = Admission(config.max_sessions, config.positions, tag=tag_of)
         self.queue = AdmissionQueue(admission, config.max_waiting, config.max_wait)
 
     @property
@@ -105,6 +105,14 @@ class VerifierState(Speaker):
     def busy(self) -> bool:
         """Whether the verifier has sessions or is draining, so that it cannot assist another verifier's prefill."""
         return self.served > 0 or self.announcer.leaves is not None
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether unloading the model would interrupt a response. During a pause, one that is queued has not begun."""
+        admission = self.queue.admission
+        return any(
+            not admission.is_paused or each.grown or not admission.place(each) for each in self.sessions.values()
+        )
 
     def serves_only(self, session: Session) -> bool:
         """Return whether this session is admitted, and no other one is admitted or queued."""

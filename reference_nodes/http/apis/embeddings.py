@@ -14,7 +14,6 @@ import numpy as np
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import Response
-from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
@@ -22,9 +21,11 @@ from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdpmodels.files._model_name import ModelName
 from dsdproto.registry import MAX_EMBED_TEXTS
+from reference_nodes.callers.caller import Permission, current_caller
 from reference_nodes.cluster.model_settings import source_of
 from reference_nodes.http.base.asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http.base.errors import ApiError, invalid
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.accepting import serve_request
 from reference_nodes.http.completion.adapter import ErrorFormat
@@ -62,7 +63,7 @@ class EmbeddingRequest:
 
 def embedding_routes(service: Service) -> list[Route]:
     """Return the routes of all three endpoints."""
-    return [Route(endpoint.value, _Handler(service, endpoint), methods=["POST"]) for endpoint in Endpoint]
+    return [Route(endpoint.value, _Handler(service, endpoint), Permission.API, ["POST"]) for endpoint in Endpoint]
 
 
 def parse_request(endpoint: Endpoint, body: bytes, truncates: bool = False) -> EmbeddingRequest:
@@ -112,7 +113,6 @@ class _Handler(ErrorFormat):
         await serve_request(self._service, self, partial(self._handle, scope, receive), scope, receive, send)
 
     async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        self._service.access.check(Http(scope).headers)
         try:
             body = await read_body(Http(scope, receive))
         except ClientGone:
@@ -170,6 +170,9 @@ class _Handler(ErrorFormat):
                 self._service.node.reports.request_keep_alive(model, request.keep_alive_s)
             elif request.keep_alive_s is not None and isinstance(model, EmbeddingModel):
                 pool.keep_alive(model.name, request.keep_alive_s)
+        if request.texts:
+            name = model if isinstance(model, str) else model.name
+            self._service.usage.record(current_caller.get().name, name, result.num_tokens, 0, load_ns / 1e9)
         durations = {"total_duration": time.monotonic_ns() - start_ns, "load_duration": load_ns}
         content = await run_in_pool(
             pool_for(result.vectors.nbytes), partial(self._serialize, request, result, durations)

@@ -8,13 +8,14 @@ from typing import Any
 
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from dsdpmodels.files.tokens import TooLong
+from reference_nodes.callers.caller import Permission
 from reference_nodes.http.apis.infill import DEFAULT_SAMPLING, Completion, Infilling
 from reference_nodes.http.base.asgi import ClientGone, read_body
 from reference_nodes.http.base.errors import invalid
 from reference_nodes.http.base.listing import describe_model
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.endpoint import GenerationEndpoint
 from reference_nodes.http.parsers.fields import Fields, read_json
@@ -32,16 +33,15 @@ MAX_TOKENS = 1 << 17
 def llama_server_routes(service: Service) -> list[Route]:
     """Return the routes for ``/completion``, ``/infill``, ``/tokenize``, ``/detokenize`` and ``/props``."""
     return [
-        Route("/completion", GenerationEndpoint(service, Completion), methods=["POST"]),
-        Route("/infill", GenerationEndpoint(service, Infilling), methods=["POST"]),
-        Route("/tokenize", partial(_use_tokenizer, service, _tokenize), methods=["POST"]),
-        Route("/detokenize", partial(_use_tokenizer, service, _detokenize), methods=["POST"]),
-        Route("/props", partial(_props, service)),
+        Route("/completion", GenerationEndpoint(service, Completion), Permission.API, ["POST"]),
+        Route("/infill", GenerationEndpoint(service, Infilling), Permission.API, ["POST"]),
+        Route("/tokenize", partial(_use_tokenizer, service, _tokenize), Permission.API, ["POST"]),
+        Route("/detokenize", partial(_use_tokenizer, service, _detokenize), Permission.API, ["POST"]),
+        Route("/props", partial(_props, service), Permission.API),
     ]
 
 
 async def _props(service: Service, http: Http) -> Response:
-    service.access.check(http.headers)
     model = await describe_model(service, http.query_params.get("model"))
     defaults = default_values(model.target.vocabulary, service.options.defaults) if model.target else {}
     settings: dict[str, Any] = {"params": DEFAULT_SAMPLING | defaults}
@@ -65,7 +65,6 @@ def _chat_template(vocabulary: Vocabulary) -> str:
 
 
 async def _use_tokenizer(service: Service, convert: Callable[[Vocabulary, Fields], Response], http: Http) -> Response:
-    service.access.check(http.headers)
     try:
         body = await read_body(http, MAX_TOKENIZER_BODY)
     except ClientGone:

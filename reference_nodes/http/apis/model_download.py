@@ -100,7 +100,6 @@ class DownloadEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http, sender = Http(scope, receive), Sender(send)
-        self._service.access.check_change(http.headers)
         try:
             fields = Fields(read_json(await read_body(http)))
         except ClientGone:

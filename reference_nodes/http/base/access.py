@@ -8,12 +8,15 @@ an origin that was not allowed. A page cannot make the browser add a key that th
 from __future__ import annotations
 
 import base64
+import hmac
 import ipaddress
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from urllib.parse import urlsplit
 
+from reference_nodes.callers.caller import NO_KEY_NAME, OWNER, SHARED_KEY_NAME, Caller, Permission
+from reference_nodes.callers.key_table import KEY_PREFIX, KeyTable, digest_of
 from reference_nodes.http.base.errors import ApiError
 
 CONTAINER_HOSTS = frozenset((
@@ -25,41 +28,79 @@ CONTAINER_HOSTS = frozenset((
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The server's keys and their checks. Keys are ASCII strings without spaces."""
+    """The server's keys, and who they make a request's caller. Keys are ASCII strings without spaces."""
 
     api_key: str | None = None
-    """Key required for every request; None if no key is required."""
+    """The key that all callers without a named one share."""
     page_key: str | None = None
     """The admin key. It grants all access, is required to change the cluster, and is part of the web UI's URL."""
     allowed_origins: tuple[str, ...] = ()
     """Origins that need no key. A final ``*`` matches any rest."""
+    api_secret: bytes | None = field(default=None, repr=False)
+    """The ``secret`` of the callers with ``api_key``."""
+    named_keys_only: bool = False
+    """Whether requests need a key although there is no ``api_key``."""
+
+    @property
+    def needs_key(self) -> bool:
+        return self.api_key is not None or self.named_keys_only
 
     def allows_origin(self, origin: str | None) -> bool:
-        """Return whether pages from ``origin`` may call the API. With an API key all may, since they need the key."""
-        if self.api_key is not None:
+        """Return whether pages from ``origin`` may call the API. If it needs a key all may, since they lack that."""
+        if self.needs_key:
             return True
         if origin is None:  # Desktop clients may send none.
             return "*" in self.allowed_origins
         return any(_matches(origin.lower(), each.lower()) for each in self.allowed_origins)
 
-    def check(self, headers: Mapping[str, str]) -> None:
-        """Raise :class:`ApiError` unless a request may use the API. Header names must be lowercase."""
-        given = _keys(headers)
-        if _among(given, self.api_key) or _among(given, self.page_key):
-            return
-        if self.api_key is not None:
-            what = "The API key is wrong" if given else "This server needs an API key"
-            raise ApiError(401, f"{what}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
-        if self.allows_origin(headers.get("origin")):
-            _check_host(headers.get("host", ""))
-        else:
-            check_same_origin(headers)
+    def authenticate(self, headers: Mapping[str, str], source: str, named: KeyTable | None = None) -> Caller:
+        """Return a request's caller, who is anonymous unless it may use the API. Header names must be lowercase.
 
-    def check_change(self, headers: Mapping[str, str]) -> None:
-        """Raise :class:`ApiError` unless a request has the admin key, which allows changing the cluster."""
-        if not _among(_keys(headers), self.page_key):
-            text = "Changing the cluster needs the admin key. Open the web UI with the URL that `dsdp url` prints."
-            raise ApiError(403, text, code="page_key_needed")
+        :param source: the client's address.
+        """
+        given, user = _keys(headers), f"{source} {headers.get('user-agent', '')}"
+        if _among(given, self.page_key):
+            return replace(OWNER, user=user)
+        if _among(given, self.api_key):
+            return Caller("client", source, SHARED_KEY_NAME, self.api_secret, user)
+        try:
+            if key := named_key_in(headers):
+                digest = digest_of(key)
+                if (entry := (named or {}).get(digest)) is None:
+                    raise revoked_key() if digest in (named or {}) else _invalid_key("The API key is wrong")
+                return Caller("client", digest, entry.name, hmac.digest(key.encode(), b"domain", "sha256"), user)
+            if self.needs_key:
+                raise _invalid_key("The API key is wrong" if given else "This server needs an API key")
+            if self.allows_origin(headers.get("origin")):
+                _check_host(headers.get("host", ""))
+            else:
+                check_same_origin(headers)
+        except ApiError as error:
+            return Caller("anonymous", source, refusal=error.with_traceback(None))
+        return Caller("client", source, NO_KEY_NAME, user=user)
+
+
+def require(caller: Caller, permission: Permission) -> None:
+    """Raise :class:`ApiError` unless a caller has a permission."""
+    if caller.may(permission):
+        return
+    if Permission.ADMIN in permission or caller.refusal is None:
+        text = "Changing the cluster needs the admin key. Open the web UI with the URL that `dsdp url` prints."
+        raise ApiError(403, text, code="page_key_needed")
+    raise caller.refusal
+
+
+def revoked_key() -> ApiError:
+    return ApiError(401, "The API key has been revoked. Ask the cluster's owner for a new one.", code="invalid_api_key")
+
+
+def _invalid_key(what: str) -> ApiError:
+    return ApiError(401, f"{what}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
+
+
+def named_key_in(headers: Mapping[str, str]) -> str | None:
+    """Return the key in a request that looks like one of `dsdp key`, or None."""
+    return next((key for key in _keys(headers) if key.startswith(KEY_PREFIX)), None)
 
 
 def key_of(headers: Mapping[str, str]) -> str:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reference_nodes.callers.caller import Permission
 from reference_nodes.http.base.asgi import Sender
-from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.routes import CALLER
 from reference_nodes.http.base.service import Service
 from reference_nodes.running import Node
 
@@ -54,11 +53,9 @@ def _is_local(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-def for_client(service: Service, headers: Mapping[str, str]) -> list[AlternateApi]:
+def for_client(service: Service, scope: Scope) -> list[AlternateApi]:
     """Return the machines that a client can reach, or an empty list if it is not authorized on this node."""
-    try:
-        service.access.check(headers)
-    except ApiError:
+    if not scope[CALLER].may(Permission.API):
         return []
     return [other for other in alternate_apis(service.node) if not other.local]
 
@@ -71,6 +68,6 @@ class LinkHeaderMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         sender = Sender(send)
-        if found := for_client(self._service, Headers(scope=scope))[:MAX_LINKS]:
+        if found := for_client(self._service, scope)[:MAX_LINKS]:
             sender.headers.append((b"link", ", ".join(f'<{other.api}>; rel="alternate"' for other in found).encode()))
         await self._app(scope, receive, sender)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import trio
 
 from reference_nodes.callers.caller import Caller
+from reference_nodes.callers.shares import Shares
 from reference_nodes.http.base.errors import ApiError
 
 SMALL_BODY = 64 << 10
 """Bytes that need no reservation. The limit on connections bounds such bodies."""
-BUDGET_BYTES = {"guest": 80 << 20, "client": 112 << 20, "owner": 128 << 20}
-"""How far each kind of caller may fill the budget. The differences are reserved for the next kind."""
+BUDGET_BYTES = 128 << 20
 HEADROOM = 4
 """A body needs this multiple of its size to be free, so that large bodies leave room for smaller ones."""
 MAX_HEADROOM_BYTES = 64 << 20
@@ -22,18 +20,7 @@ SCOPE_KEY = "dsdp.body_reservation"
 """Where the ASGI scope holds a request's :class:`Reservation`."""
 
 
-class _Budget:
-    def __init__(self) -> None:
-        self.held = Counter[Caller]()
-        self.waiting = trio.lowlevel.ParkingLot()
-
-    def fits(self, caller: Caller, size: int) -> bool:
-        """Return whether there is room. A caller may hold as much as it leaves free."""
-        needed = min(HEADROOM * size, MAX_HEADROOM_BYTES)
-        return self.held[caller] + needed <= BUDGET_BYTES[caller.kind] - self.held.total()
-
-
-_budget = trio.lowlevel.RunVar[_Budget]("body_budget")
+_budget = trio.lowlevel.RunVar[Shares]("body_budget")
 
 
 class Reservation:
@@ -41,7 +28,7 @@ class Reservation:
 
     def __init__(self, caller: Caller) -> None:
         self._caller, self._size = caller, 0
-        self._budget = _budget.get(_Budget())
+        self._budget = _budget.get(Shares(BUDGET_BYTES))
         _budget.set(self._budget)
 
     async def acquire(self, size: int) -> None:
@@ -49,9 +36,7 @@ class Reservation:
         if self._size:
             return
         with trio.move_on_after(WAIT_TIMEOUT_S):
-            while not self._budget.fits(self._caller, size):
-                await self._budget.waiting.park()
-            self._budget.held[self._caller] += size
+            await self._budget.acquire(self._caller, size, min(HEADROOM * size, MAX_HEADROOM_BYTES))
             self._size = size
             return
         raise ApiError(503, "Too many large requests are in progress. Try again later.", code="overloaded", retry=5)
@@ -59,6 +44,5 @@ class Reservation:
     def release(self, keep: int = 0) -> None:
         """Return all but ``keep`` bytes to the budget."""
         if keep < self._size:
-            self._budget.held -= Counter({self._caller: self._size - keep})
+            self._budget.add(self._caller, keep - self._size)
             self._size = keep
-            self._budget.waiting.unpark_all()

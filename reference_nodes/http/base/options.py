@@ -70,14 +70,22 @@ class HttpOptions:
     """The sampling and reasoning of requests that set none."""
     truncate_embeddings: bool = False
     """Whether overlong embedding inputs are truncated if a request does not set ``truncate``."""
+    has_named_keys: bool = False
+    """Whether the cluster has keys of ``dsdp key``. They suffice for a host that other machines can reach."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether only this machine can reach the server."""
+        return self.host.lower() == "localhost" or is_loopback(self.host)
 
     def __post_init__(self) -> None:
         if self.image_detail not in ("auto", "low", "high"):
             raise ConfigError(f"{self.image_detail!r} is not a valid image detail.", "Use auto, low or high.")
-        if self.api_key is None and self.host.lower() != "localhost" and not is_loopback(self.host):
+        if self.api_key is None and not (self.is_local or self.has_named_keys):
             raise ConfigError(
                 f"HTTP at {self.host} can be reached from other machines, and there is no API key.",
-                f"Set one with ${KEY_VARIABLE}, --api-key-file or --api-key, or listen on {LOOPBACK}.",
+                f"Create one with `dsdp key add NAME`, set one with ${KEY_VARIABLE}, --api-key-file or --api-key, or "
+                f"listen on {LOOPBACK}.",
             )
         for key in (self.api_key, self.page_key):
             if key is not None and not (key.isascii() and key.isprintable() and key and " " not in key):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
+from reference_nodes.callers.usage import UsageLog
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.embedding_pool import EmbeddingPool
 from reference_nodes.http.base.metrics import Metrics
@@ -23,10 +24,9 @@ class Service:
     access: Access
     catalogue: Catalogue
     metrics: Metrics
+    usage: UsageLog
     started: int = field(default_factory=lambda: int(time.time()))
     """Unix time at which the server started."""
-    cache_secret: bytes | None = field(default=None, repr=False)
-    """What its cache domains derive from, if it has an API key."""
     embeddings: EmbeddingPool = field(init=False)
     peer_embeddings: PeerEmbeddings = field(init=False)
 

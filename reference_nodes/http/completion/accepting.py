@@ -8,6 +8,8 @@ from math import inf
 import trio
 from starlette.types import Message, Receive, Scope, Send
 
+from reference_nodes.callers.caller import current_caller
+from reference_nodes.http.base.access import revoked_key
 from reference_nodes.http.base.asgi import error_response
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.base.service import Service
@@ -53,7 +55,9 @@ async def serve_request(
         try:
             await handle(send_and_record)
         except BaseException:
-            if not ended and trio.current_effective_deadline() == -inf:
+            if not ended and service.node.keys.is_revoked(current_caller.get().key):
+                await fail(revoked_key())
+            elif not ended and trio.current_effective_deadline() == -inf:
                 text = "The node stopped before the response was complete. Send the request again."
                 await fail(ApiError(503, text, code="shutting_down"))
             elif started and not ended:  # Otherwise the application's error handlers respond.

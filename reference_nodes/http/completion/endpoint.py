@@ -6,7 +6,8 @@ events, and is encoded in that API's format.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -48,6 +49,7 @@ from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text.image_input import files_in, images_in
 from reference_nodes.text.images.encoding import encode_images, plan_images
 from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.models.on_demand import download_progress
 from reference_nodes.text.parsing import THINK, Call, Kind
 from reference_nodes.text.parsing.output_decoder import OutputPart
 from reference_nodes.text.prompt.build import build_prompt
@@ -97,7 +99,7 @@ class GenerationEndpoint:
             await serve_request(self._service, api, handle, scope, receive, send)
 
     async def _handle(self, api: Api, body: SpooledBody, scope: Scope, receive: Receive, send: Send) -> None:
-        sender = KeepAliveSender(send, api, self._model_name)
+        sender = KeepAliveSender(send, api, self._model_name, partial(download_progress, self._service.node))
         api.user_agent = Http(scope).headers.get("user-agent", "")
         api.stream.official_sdk = SDK_HEADER in Http(scope).headers or api.user_agent.startswith(SDK_USER_AGENTS)
 
@@ -111,7 +113,6 @@ class GenerationEndpoint:
                 await error_response(error, api.refusal(error))(scope, receive, sender)
 
         try:
-            self._service.access.check(Http(scope).headers)
             # Guests may not use the disk.
             limit = MAX_BODY_IN_MEMORY if current_caller.get().kind == "guest" else MAX_BODY_WITH_IMAGES
             await copy_body(Http(scope, receive), body.write, limit if api.takes_images else None)
@@ -222,7 +223,7 @@ class GenerationEndpoint:
                 await self._answer_one(api, target, request, sender)
 
     async def _answer_one(self, api: Api, target: Target, request: Request, sender: Sender) -> None:
-        request = replace(request, cache_secret=self._service.cache_secret)
+        waited_s = time.perf_counter() - request.received
         async with open_answer(self._service.node, target, request) as answer:
             self._report_changes(api, request, sender, answer)
             answer.on_shift = partial(self._report_changes, api, request, sender, answer)
@@ -235,6 +236,9 @@ class GenerationEndpoint:
                 raise invalid(field, f"cannot be followed: {error.failure.text}.") from error
             finally:
                 self._service.metrics.ended(answer)
+                waited_s = waited_s + answer.done.first if answer.tokens else time.perf_counter() - request.received
+                counts = len(answer.session.contract.prompt), answer.tokens
+                self._service.usage.record(request.caller.name, target.name, *counts, waited_s)
 
 
 async def _check_prompts(target: Target, request: Request) -> list[int]:
@@ -274,7 +278,8 @@ async def _read(api: Api, body: SpooledBody) -> tuple[Request, bool]:
         document = parse_json(text)
         request = api.read(document)
         applied = document | dict.fromkeys(request.ignored)
-        return replace(request, given={**given_in(applied), **(request.given or {})})
+        caller = replace(request.caller, user=f"{request.caller.user} {_user_in(document)}")
+        return replace(request, given={**given_in(applied), **(request.given or {})}, caller=caller)
 
     if body.size > HUGE_BYTES:
         request, text = await run_in_pool(pool_for(body.size), partial(body.parse, parse))
@@ -285,6 +290,17 @@ async def _read(api: Api, body: SpooledBody) -> tuple[Request, bool]:
     if schemas or len(text) > SHORT_BYTES:
         return await run_in_pool(pool_for(len(text), schemas), partial(parse, text)), _is_huge(text)
     return parse(text), False
+
+
+def _user_in(document: Mapping[str, Any]) -> str:
+    """Return the end user that a front end names in OpenAI's or Anthropic's fields, or an empty string."""
+    metadata = document.get("metadata")
+    names = (
+        document.get("user"),
+        document.get("safety_identifier"),
+        isinstance(metadata, dict) and metadata.get("user_id"),
+    )
+    return next((each[:MAX_NAMED] for each in names if isinstance(each, str)), "")
 
 
 def _ignored_header(names: Iterable[str]) -> bytes:

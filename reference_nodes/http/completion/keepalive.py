@@ -20,10 +20,18 @@ class KeepAliveSender(Sender):
     do not await anything between encoding an event and passing it here.
 
     :param model_name: returns the served name for the model that a request names.
+    :param downloaded: returns the thousandths that the cluster has of a model that it is downloading, or None.
     """
 
-    def __init__(self, send: Send, api: Api, model_name: Callable[[str | None], Awaitable[str]]) -> None:
+    def __init__(
+        self,
+        send: Send,
+        api: Api,
+        model_name: Callable[[str | None], Awaitable[str]],
+        downloaded: Callable[[str], int | None] = lambda model: None,
+    ) -> None:
         super().__init__(send)
+        self._downloaded = downloaded
         self._api = api
         self._model_name = model_name
         self._model: str | None = None
@@ -59,6 +67,9 @@ class KeepAliveSender(Sender):
                 self._last_sent = trio.current_time()
             elif trio.current_time() >= self._last_sent + self._interval_s:
                 data = self.keepalive() if self.keepalive else self._api.keepalive(self._model or "")
+                progress = None if self.keepalive else self._downloaded(self._model or "")
+                if progress is not None and self._api.stream_type == EVENTS:
+                    data = b": downloading the model: %d %%\n\n" % (progress // 10) + data
                 await self.begin_events(data, kind=self._api.stream_type)
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,14 +16,16 @@ from functools import partial
 import trio
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
+from dsdproto.policy._bounds import GATEWAY_RATIO
 from dsdpsystem._network import write_socket
-from reference_nodes.callers.caller import OWNER, Caller, current_caller
+from reference_nodes.callers.caller import Caller, current_caller
+from reference_nodes.callers.shares import Shares
 from reference_nodes.config import ConfigError
 from reference_nodes.http.base.asgi import error_response
 from reference_nodes.http.base.body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.base.options import LOOPBACK
+from reference_nodes.http.base.routes import CALLER
 from reference_nodes.http.transport.connection import Connection
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.gate import source_of
@@ -32,10 +34,8 @@ from reference_nodes.network.transport import peer_name
 log = logging.getLogger("dsdp.http")
 
 IPV6_LOOPBACK = "::1"
-MAX_CONNECTIONS = 512
+MAX_CONNECTIONS = 528
 """Maximum connections with an authorized request in progress."""
-OWNER_CONNECTIONS = 16
-"""Additional connections reserved for requests with the admin key."""
 SPARE_CONNECTIONS = 48
 """Additional connections that authorized requests cannot use, so health probes and new requests are always read."""
 SEND_SECONDS = 30.0
@@ -100,12 +100,8 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     return listeners
 
 
-Identify = Callable[[Scope, str], Caller | None]
-"""Maps a request and its source address to its caller; None for a request that has no valid key or needs none."""
-
-
-def _by_address(scope: Scope, source: str) -> Caller:
-    return Caller("client", source)
+Identify = Callable[[Scope, str], Awaitable[Caller]]
+"""Authenticates a request, given its source address."""
 
 
 @dataclass(eq=False, slots=True)
@@ -122,14 +118,21 @@ class Connections:
     When the port is full, a new connection evicts an idle or anonymous one. Authorized requests are never evicted.
 
     :param idle_timeout_s: replaces :data:`IDLE_SECONDS`.
+    :param is_public: returns whether a request needs no key. Like an anonymous one, it counts against no share.
     """
 
-    def __init__(self, app: ASGIApp, identify: Identify = _by_address, idle_timeout_s: float | None = None) -> None:
-        self._app, self._identify = app, identify
+    def __init__(
+        self,
+        app: ASGIApp,
+        identify: Identify,
+        idle_timeout_s: float | None = None,
+        is_public: Callable[[Scope], bool] = lambda scope: False,
+    ) -> None:
+        self._app, self._identify, self._is_public = app, identify, is_public
         self._idle_timeout_s = idle_timeout_s
         self._evictable: dict[_Slot, None] = {}
         """Idle and anonymous connections, oldest first."""
-        self._requests = Counter[Caller]()
+        self._requests = Shares(MAX_CONNECTIONS, GATEWAY_RATIO)
 
     async def __call__(self, stream: trio.SocketStream, begun: bytes = b"") -> None:
         self._make_room()
@@ -152,7 +155,7 @@ class Connections:
 
     def _make_room(self) -> None:
         """If the port is full, evict the oldest evictable connection of the address that has most of them."""
-        if len(self._evictable) + self._requests.total() >= MAX_CONNECTIONS + OWNER_CONNECTIONS + SPARE_CONNECTIONS:
+        if len(self._evictable) + self._requests.total >= MAX_CONNECTIONS + SPARE_CONNECTIONS:
             counts = Counter(slot.source for slot in self._evictable)
             oldest = max(self._evictable, key=lambda slot: counts[slot.source])
             del self._evictable[oldest]
@@ -161,31 +164,38 @@ class Connections:
     async def _serve(self, slot: _Slot, scope: Scope, receive: Receive, send: Send) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()  # It may have been evicted just as its request arrived.
         slot.used = True
-        if (caller := self._identify(scope, slot.source)) is None:
-            return await self._app(scope, receive, send)
-        free = MAX_CONNECTIONS + (OWNER_CONNECTIONS if caller == OWNER else 0) - self._requests.total()
-        if not within_share(self._requests[caller], free, GATEWAY_RATIO):
+        caller = scope[CALLER] = await self._identify(scope, slot.source)
+        token = current_caller.set(caller)
+        try:
+            if not caller.rights.permissions or self._is_public(scope):
+                await self._app(scope, receive, send)
+            else:
+                await self._serve_authorized(slot, caller, scope, receive, send)
+        finally:
+            current_caller.reset(token)
+
+    async def _serve_authorized(self, slot: _Slot, caller: Caller, scope: Scope, receive: Receive, send: Send) -> None:
+        if slot not in self._evictable or not self._requests.fits(caller, 1):
             error = ApiError(503, "Too many requests are in progress. Try again later.", code="overloaded", retry=1)
             return await error_response(error)(scope, receive, send)
         del self._evictable[slot]
-        self._requests[caller] += 1
+        self._requests.add(caller, 1)
         reservation = scope[SCOPE_KEY] = Reservation(caller)
-        token = current_caller.set(caller)
         try:
             await self._app(scope, receive, send)
         finally:
-            current_caller.reset(token)
             reservation.release()
-            self._requests -= Counter([caller])
+            self._requests.add(caller, -1)
             self._evictable[slot] = None
 
 
 async def serve_app(
     app: ASGIApp,
     listeners: list[trio.SocketListener],
-    identify: Identify = _by_address,
+    identify: Identify,
     idle_timeout_s: float | None = None,
+    is_public: Callable[[Scope], bool] = lambda scope: False,
 ) -> None:
-    """Serve until cancelled, then close all connections immediately."""
+    """Serve until cancelled, then close all connections immediately. See :class:`Connections`."""
     async with trio.open_nursery() as nursery:
-        await accept_all(listeners, Connections(app, identify, idle_timeout_s), nursery)
+        await accept_all(listeners, Connections(app, identify, idle_timeout_s, is_public), nursery)

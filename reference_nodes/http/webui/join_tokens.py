@@ -38,7 +38,6 @@ class JoinTokenEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http, sender = Http(scope, receive), Sender(send)
-        self._service.access.check_change(http.headers)
         try:
             await read_body(http)
         except ClientGone:

@@ -14,6 +14,7 @@ from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files.models_store import meant as match_model_name
 from dsdpmodels.files.ollama_models import installed
 from dsdproto.registry import Role
+from reference_nodes.callers.caller import Permission, current_caller
 from reference_nodes.cluster.status_view import StatusView
 from reference_nodes.control.model_advice import local_hardware, reported_hardware
 from reference_nodes.control.suggestions import Hardware, Suggestion, recommended, suggest
@@ -35,12 +36,9 @@ async def list_models(http: Http) -> Response:
     models to download that suit the cluster, and ``ollama`` the name and bytes of Ollama's unregistered models.
     """
     service: Service = http.app.state.service
-    service.access.check(http.headers)
     models = await list_targets(service)
     served, loadable = ([model.name for model in models if model.loaded is loaded] for loaded in (True, False))
-    try:
-        service.access.check_change(http.headers)
-    except ApiError:
+    if not current_caller.get().may(Permission.ADMIN):
         return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": [], "ollama": []})
     stored = [model for model in await trio.to_thread.run_sync(_model_info.stored) if model.ready or model.in_part]
     embedding = await trio.to_thread.run_sync(lambda: [model for model in stored if is_embedding(model.path)])
@@ -92,7 +90,6 @@ async def _hardware(node: Node) -> list[Hardware]:
 async def set_default_model(http: Http) -> Response:
     """Set the default model to ``{"name": ...}``, like `dsdp up --model`. Responds with 202 before it is loaded."""
     service: Service = http.app.state.service
-    service.access.check_change(http.headers)
     try:
         fields = Fields(read_json(await read_body(http)))
     except ClientGone:

@@ -8,7 +8,9 @@ from importlib import resources
 
 from starlette.requests import Request as Http
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
+
+from reference_nodes.callers.caller import Permission
+from reference_nodes.http.base.routes import Route
 
 KINDS = {
     "html": "text/html; charset=utf-8",
@@ -52,7 +54,7 @@ def page_routes() -> list[Route]:
         async def send(http: Http) -> Response:
             return Response(body, media_type=kind, headers=HEADERS)
 
-        return Route(path, send)
+        return Route(path, send, Permission.PUBLIC)
 
     async def root(http: Http) -> Response:
         headers = {**HEADERS, "Vary": "Accept"}
@@ -60,4 +62,4 @@ def page_routes() -> list[Route]:
             return Response(files["index.html"], media_type=KINDS["html"], headers=headers)
         return PlainTextResponse(OLLAMA_PROBE_REPLY, headers=headers)
 
-    return [Route("/", root), *(route(f"/page/{name}", name) for name in files)]
+    return [Route("/", root, Permission.PUBLIC), *(route(f"/page/{name}", name) for name in files)]

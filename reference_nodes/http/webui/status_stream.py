@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
 import trio
-from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
 from dsdpmodels.files._served_names import has_tokenizer
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
+from reference_nodes.callers.caller import Permission, current_caller
+from reference_nodes.callers.usage import combine
 from reference_nodes.cluster.status_view import StatusView, trusted_fields
 from reference_nodes.display.names import peer_status
 from reference_nodes.display.overview import Overview
 from reference_nodes.http.apis.model_download import DownloadEndpoint
 from reference_nodes.http.base.alternates import alternate_apis
 from reference_nodes.http.base.asgi import Sender, while_connected
-from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.chunks import event
 from reference_nodes.http.webui.cluster_summary import cluster_view, status_view
@@ -61,7 +60,7 @@ class PollingEndpoint:
 
 
 class StatusEndpoint:
-    """The cluster status endpoint. The guest list and the latest download are only sent with the admin key."""
+    """The cluster status endpoint. Guests, usage and the latest download are only sent with the admin key."""
 
     def __init__(
         self, service: Service, downloads: DownloadEndpoint, guests: Callable[[], list[dict[str, Any]]] | None = None
@@ -70,11 +69,7 @@ class StatusEndpoint:
         self._members = MemberStatuses()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers, is_admin = Http(scope, receive).headers, False
-        self._service.access.check(headers)
-        with suppress(ApiError):
-            self._service.access.check_change(headers)
-            is_admin = True
+        is_admin = current_caller.get().may(Permission.ADMIN)
         await PollingEndpoint(lambda: self._view(is_admin))(scope, receive, send)
 
     async def _view(self, is_admin: bool) -> dict[str, Any]:
@@ -86,6 +81,7 @@ class StatusEndpoint:
         known = self._members.expected(node)
         joining = newcomers(node.identity) if node.identity else ()
         overview = Overview([documents[0].value, *(each.value for each in members)], known, has_tokenizer, joining)
+        remote_usage = (row.value for each in members for row in each["usage"])
         return {
             "cluster": cluster_view(leader.value, short_node_id(node.node_id), documents),
             "status": status_view(overview),
@@ -94,6 +90,7 @@ class StatusEndpoint:
             "up": _up_section(node),
             "guests": self._guests() if is_admin and self._guests else None,
             "admin": is_admin,
+            "usage": combine([*self._service.usage.summary(), *remote_usage]) if is_admin else None,
             "download": self._downloads.latest.describe() if is_admin and self._downloads.latest else None,
         }
 

@@ -162,4 +162,4 @@ def _request_error(file: ImageFile, error: Exception) -> RequestError:
 
 def _cache_scope(node: Node, request: Request) -> tuple[bytes | None, float]:
     """Return the cache domain of a request's images, and their retention in seconds."""
-    return cache_domain(node, request.cache_salt, request.guest), retention_of(node, request)
+    return cache_domain(node, request), retention_of(node, request)

@@ -14,7 +14,8 @@ import trio
 from dsdpmodels._vision import Detail, ImageEncoder, ImageError, ImageOutline, open_encoder
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from reference_nodes.callers.caller import FairThreads, current_caller
+from reference_nodes.callers.caller import current_caller
+from reference_nodes.callers.shares import FairThreads
 from reference_nodes.request_error import RequestError
 from reference_nodes.text.image_input import ImageFile, PromptImage
 from reference_nodes.text.images.peer_encoders import PeerEncoders

@@ -36,7 +36,7 @@ from reference_nodes.text.prompt.branches import branch_points
 from reference_nodes.text.prompt.build import FittedPrompt, build_prompt, response_reserve
 from reference_nodes.text.prompt.constraint import constrains_tool_calls, parameters_of
 from reference_nodes.text.prompt.continuation import ends_in_reasoning
-from reference_nodes.text.prompt.domains import session_domain
+from reference_nodes.text.prompt.domains import caller_tag, session_domain
 from reference_nodes.text.prompt.infill import infill_ends
 from reference_nodes.text.prompt.model_defaults import with_model_defaults
 from reference_nodes.text.prompt.reasoning import is_thinking
@@ -407,6 +407,7 @@ def _open(
         disk=False if request.memory_only else None,
         branches=branches,
         load=partial(reload_model, node),
+        caller=caller_tag(node, request.caller),
     )
 
 

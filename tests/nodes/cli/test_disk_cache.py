@@ -10,6 +10,7 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.verifier._prefix_cache import saving
 from reference_nodes import assembly
+from reference_nodes.callers.caller import Caller
 from reference_nodes.cli import cache_command, cache_peers, leave_command
 from reference_nodes.cli.asking import open_asker
 from reference_nodes.cli.cache_option import cache_settings
@@ -96,7 +97,10 @@ def up_config(testbed, model):
 async def test_only_consenting_requests_of_the_owner_outlast_a_restart(testbed, model):
     config = up_config(testbed, model)
     request = read_chat(BODY)
-    for other in (replace(request, guest=b"g" * 32), read_chat(BODY | {"prompt_cache_retention": "in_memory"})):
+    for other in (
+        replace(request, caller=Caller("guest", b"g" * 32)),
+        read_chat(BODY | {"prompt_cache_retention": "in_memory"}),
+    ):
         await cached_tokens(config, other)
     await cached_tokens(replace(config, allows_disk=False), request)
     assert files.total_size(testbed.home) == 0

@@ -1,20 +1,24 @@
 """Random clusters with up to five models. Nodes, links and placement are real; memory and time are simulated."""
 
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
 from dsdproto.registry import Role
+from reference_nodes.client import make_contract, open_session
 from reference_nodes.cluster.model_settings import ModelSettings, with_changes
 from reference_nodes.cluster.placement import AGREE, GRACE, SETTLE
 from reference_nodes.cluster.placement.model_set import MAX_TARGETS, fit_together
 from reference_nodes.display.overview import Overview
+from reference_nodes.recovery.loop import MAX_RECONNECTS
 from reference_nodes.request_error import RequestError
 from reference_nodes.status import status_document
 from reference_nodes.text.models.catalogue import Catalogue
-from tests.nodes.control.up_cluster import in_swarm
-from tests.support.live_nodes import TARGET
+from reference_nodes.text.models.reload import reload_model
+from tests.nodes.control.up_cluster import in_swarm, slow_down
+from tests.support.live_nodes import TARGET, target_only, vocabulary
 
 MODELS = [TARGET, *(f"tm-1:v=512,s={seed}" for seed in range(21, 25))]
 SETTLE_S = GRACE + 3 * AGREE
@@ -169,3 +173,32 @@ async def test_more_tiny_models_than_a_node_can_announce_all_answer(swarm):
         assert await ask(swarm, one, model)
         await trio.sleep(AGREE)
     assert len(one.serves) == MAX_TARGETS and TARGET in one.serves
+
+
+@in_swarm
+async def test_a_chat_for_another_model_does_not_wait_for_a_queued_batch(swarm):
+    other, finished = MODELS[1], []
+    swarm.sizes, swarm.limits = {TARGET: 60, other: 60}, {"max_verified": 2}
+    one = await swarm.up(sources={name: name for name in swarm.sizes})
+    await trio.sleep(SETTLE_S)
+    slow_down(one.node)
+
+    async def respond(model, max_tokens):
+        contract = make_contract(vocabulary(model), (1, 2), max_tokens=max_tokens, model=model)
+        await Catalogue(one.node).find(model)
+        load = partial(reload_model, one.node)
+        async with open_session(one.node, contract, max_drafters=0, cut_for=60, load=load) as session:
+            async for _ in session:
+                pass
+        assert tuple(session.tokens) == target_only(contract, model)
+        finished.append(model)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(40):
+            nursery.start_soon(respond, TARGET, 60)
+        for _ in range(MAX_RECONNECTS + 1):  # Giving way to another model is no loss.
+            await swarm.until(lambda: len(finished) > 1 and finished[-1] == TARGET, 120)
+            before = len(finished)
+            await respond(other, 2)
+            assert len(finished) - before <= 7
+    assert finished.count(TARGET) == 40

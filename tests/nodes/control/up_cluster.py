@@ -96,6 +96,8 @@ class Swarm:
         """the memory that models take, in the unit of ``Member.memory``"""
         monkeypatch.setattr(_runner, "bytes_of", self._per_mille)
         monkeypatch.setattr(_runner, "capacity", lambda: 1000)
+        self.limits: dict[str, int] = {}
+        """further fields of each node's configuration"""
         self.num_benchmarks = 0
         monkeypatch.setattr(initial_roles, "forward_here", self._benchmark)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
@@ -172,7 +174,7 @@ class Swarm:
         assignment = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
         peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.running)
         config = with_assignment(
-            NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), assignment
+            NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True, **self.limits), assignment
         )
         with trio.CancelScope() as member.scope:
             async with open_node(config) as member.node:

@@ -54,6 +54,7 @@ const (
 	FeatureSequences   uint64 = 59
 	FeatureScoring     uint64 = 61
 	FeatureMinLength   uint64 = 63
+	FeatureCallers     uint64 = 65
 )
 
 // Verification methods (20.6).
@@ -322,6 +323,7 @@ type MemoryFit struct {
 	Head     uint64  `dsdp:"2,0..512"`
 	Stage    uint64  `dsdp:"3,0..512"`
 	SharePpm *uint64 `dsdp:"5,0..4294967295,optional"`
+	GpuPpm   *uint64 `dsdp:"7,0..4294967295,optional"`
 }
 
 // ModelName is the record of that name.
@@ -569,6 +571,7 @@ type PeerReport struct {
 	KeepAlive    []KeepAlive `dsdp:"13,0..16,optional"`
 	Leaving      *uint64     `dsdp:"15,0..1,optional"`
 	Settings     []byte      `dsdp:"17,0..262144,optional"`
+	Keys         []byte      `dsdp:"19,0..131072,optional"`
 }
 
 // Open is the message OPEN.
@@ -586,6 +589,7 @@ type Open struct {
 	RetentionS  *uint64  `dsdp:"19,601..86400,optional"`
 	Disk        *uint64  `dsdp:"21,0..1,optional"`
 	Branches    []uint64 `dsdp:"23,0..4,0..4294967295,optional"`
+	Caller      []byte   `dsdp:"25,32..32,optional"`
 }
 
 // Resume is the message RESUME.
@@ -693,6 +697,7 @@ type Assign struct {
 	Disk       *uint64  `dsdp:"29,0..1,optional"`
 	Branches   []uint64 `dsdp:"31,0..4,0..4294967295,optional"`
 	Client     []byte   `dsdp:"41,32..32,optional"`
+	Caller     []byte   `dsdp:"43,32..32,optional"`
 }
 
 // Assigned is the message ASSIGNED.

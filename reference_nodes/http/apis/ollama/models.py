@@ -11,10 +11,11 @@ from typing import Any
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
+from reference_nodes.callers.caller import Permission
 from reference_nodes.http.base.asgi import ClientGone, read_body
 from reference_nodes.http.base.listing import ListedModel, all_models, describe_model, weight_bytes
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.parsers.fields import Fields, read_json
 from reference_nodes.text.images.encoding import reads_images
@@ -35,11 +36,9 @@ def model_routes(service: Service) -> list[Route]:
     """Return the routes for ``/api/tags``, ``/api/ps``, ``/api/version`` and ``/api/show``."""
 
     async def tags(http: Http) -> Response:
-        service.access.check(http.headers)
         return JSONResponse({"models": await _entries(service, await all_models(service))})
 
     async def running(http: Http) -> Response:
-        service.access.check(http.headers)
         now = datetime.now(UTC)
         remaining_s = {name: expiry - now.timestamp() for name, expiry in expiries(service.node).items()}
         remaining_s |= {model.name: seconds for model, seconds in service.embeddings.loaded().items() if seconds < inf}
@@ -53,11 +52,9 @@ def model_routes(service: Service) -> list[Route]:
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:
-        service.access.check(http.headers)
         return JSONResponse({"version": VERSION})
 
     async def show(http: Http) -> Response:
-        service.access.check(http.headers)
         try:
             fields = Fields(read_json(await read_body(http)))
         except ClientGone:
@@ -80,10 +77,10 @@ def model_routes(service: Service) -> list[Route]:
         })  # fmt: skip
 
     return [
-        Route("/api/tags", tags),
-        Route("/api/ps", running),
-        Route("/api/version", version),
-        Route("/api/show", show, methods=["POST"]),
+        Route("/api/tags", tags, Permission.API),
+        Route("/api/ps", running, Permission.API),
+        Route("/api/version", version, Permission.API),
+        Route("/api/show", show, Permission.API, ["POST"]),
     ]
 
 

@@ -10,8 +10,10 @@ from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
 from dsdpmodels.files._model_name import ModelName
+from reference_nodes.callers.caller import Permission, current_caller
 from reference_nodes.http.apis.model_download import DownloadEndpoint, Fetch
 from reference_nodes.http.apis.ollama.response import LineWriter, line
+from reference_nodes.http.base.access import require
 from reference_nodes.http.base.asgi import ClientGone, Sender, error_response, read_body, while_connected
 from reference_nodes.http.base.errors import ApiError, invalid
 from reference_nodes.http.base.listing import describe_model
@@ -31,7 +33,6 @@ class PullEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http = Http(scope, receive)
-        self._service.access.check(http.headers)
         try:
             fields = Fields(read_json(await read_body(http)))
         except ClientGone:
@@ -41,15 +42,15 @@ class PullEndpoint:
             raise invalid("model", "is missing.", "missing_required_parameter")
         stream = fields.take("stream", bool) is not False
         fields.accept("insecure", False)
-        fetch = await self._download_if_missing(name, http.headers)
+        fetch = await self._download_if_missing(name)
         await while_connected(receive, partial(_respond, fetch, stream, http, Sender(send)))
 
-    async def _download_if_missing(self, name: str, headers: Mapping[str, str]) -> Fetch | None:
+    async def _download_if_missing(self, name: str) -> Fetch | None:
         try:
             await describe_model(self._service, name)
         except RequestError as missing:
             try:
-                self._service.access.check_change(headers)
+                require(current_caller.get(), Permission.ADMIN)
             except ApiError as denied:
                 if missing.code != "model_not_found":  # The cluster may have it, and the client should retry.
                     raise missing from None

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import trio
 
 from reference_nodes.callers.caller import Caller
+from reference_nodes.callers.shares import Shares
 from reference_nodes.http.apis.openai_responses.chunks import Chunk, ChunkPool
 
 MAX_STORE_BYTES = 64 << 20
@@ -110,24 +111,22 @@ class ItemStore:
 
     def __init__(self, nursery: trio.Nursery, max_bytes: int = MAX_STORE_BYTES) -> None:
         self._nursery = nursery
-        self._max_bytes = max_bytes
         self._partitions: dict[Caller, _Partition] = {}
-        self._sizes = Counter[Caller]()
+        self._shares = Shares(max_bytes)
         self._sweeping = False
 
     @property
     def size(self) -> int:
         """The bytes in use."""
-        return self._sizes.total()
+        return self._shares.total
 
     def put(self, key: Key, entry: Entry) -> None:
         """Add an entry under a new key."""
         partition = self._partitions.setdefault(key.caller, _Partition())
         partition.add(key, entry, trio.current_time())
-        self._sizes[key.caller] = partition.size
-        while self.size > self._max_bytes:
-            ((largest, _),) = self._sizes.most_common(1)
-            self._remove(self._partitions[largest].next_to_evict())
+        self._shares.add(key.caller, partition.size - self._shares.held[key.caller])
+        while self.size > self._shares.capacity:
+            self._remove(self._partitions[self._shares.largest()].next_to_evict())
         if not self._sweeping:
             self._sweeping = True
             self._nursery.start_soon(self._sweep)
@@ -139,14 +138,14 @@ class ItemStore:
 
     def clear(self) -> None:
         self._partitions.clear()
-        self._sizes.clear()
+        self._shares = Shares(self._shares.capacity)
 
     def _remove(self, key: Key) -> None:
         partition = self._partitions[key.caller]
         partition.remove(key)
-        self._sizes[key.caller] = partition.size
+        self._shares.add(key.caller, partition.size - self._shares.held[key.caller])
         if not partition.entries:
-            del self._partitions[key.caller], self._sizes[key.caller]
+            del self._partitions[key.caller]
 
     async def _sweep(self) -> None:
         while self._partitions:

@@ -26,14 +26,14 @@ from functools import partial
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import MAX_RETENTION_S
-from reference_nodes.callers.caller import OWNER, current_caller
+from reference_nodes.callers.caller import OWNER, Permission, current_caller
 from reference_nodes.http.base.asgi import ClientGone, Sender, read_body, while_connected
 from reference_nodes.http.base.errors import ApiError, invalid
 from reference_nodes.http.base.listing import describe_model
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.adapter import Api
 from reference_nodes.http.completion.chunks import KEEPALIVE, event
@@ -154,9 +154,8 @@ class ReplayEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http, sender, name = Http(scope, receive), Sender(send), scope["path_params"]["name"]
-        self._service.access.check(http.headers)
         if http.method == "DELETE":
-            if RESPONSE_ID.fullmatch(name):
+            if RESPONSE_ID.fullmatch(name) and self._answers.is_own(name):
                 self._answers.stop(name)
             await Response(status_code=204)(scope, receive, send)
             return
@@ -215,7 +214,6 @@ class _MarkdownEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http = Http(scope, receive)
-        self._service.access.check(http.headers)
         in_progress = self._owner_limiter if current_caller.get() == OWNER else self._others_limiter
         if not in_progress.available_tokens:
             raise ApiError(503, f"{MAX_CONCURRENT} Markdown requests are in progress. Try again.", code="overloaded")
@@ -226,7 +224,6 @@ class _MarkdownEndpoint:
 
 async def _queried_target(service: Service, http: Http) -> Target | None:
     """Return the target for ``?model=``, without loading it."""
-    service.access.check(http.headers)
     with suppress(RequestError):  # The web UI asks again when the model becomes available.
         return (await describe_model(service, http.query_params.get("model"))).target
     return None
@@ -246,16 +243,16 @@ async def _features(service: Service, http: Http) -> Response:
 def chat_routes(service: Service) -> list[Route]:
     """Return the routes of the web UI's chat."""
     answers = ResponseStore(service.node)
-    sampling = Route("/dsdp/sampling", partial(_sampling, service), methods=["GET"])
-    features = Route("/dsdp/features", partial(_features, service), methods=["GET"])
+    sampling = Route("/dsdp/sampling", partial(_sampling, service), Permission.API)
+    features = Route("/dsdp/features", partial(_features, service), Permission.API)
     return [*routes_of(service, answers, ChatEndpoint(service, answers)), sampling, features]
 
 
 def routes_of(service: Service, answers: ResponseStore, chatting: ChatEndpoint) -> list[Route]:
     """Return the chat routes for a separate response store, such as a guest's."""
     return [
-        Route("/dsdp/chat", chatting, methods=["POST"]),
-        Route("/dsdp/chat/{name}", ReplayEndpoint(service, answers), methods=["GET", "DELETE"]),
-        Route("/dsdp/markdown", _MarkdownEndpoint(service), methods=["POST"]),
-        Route("/dsdp/text", read_file, methods=["POST"]),
+        Route("/dsdp/chat", chatting, Permission.CHAT, ["POST"]),
+        Route("/dsdp/chat/{name}", ReplayEndpoint(service, answers), Permission.CHAT, ["GET", "DELETE"]),
+        Route("/dsdp/markdown", _MarkdownEndpoint(service), Permission.CHAT, ["POST"]),
+        Route("/dsdp/text", read_file, Permission.CHAT, ["POST"]),
     ]

@@ -33,7 +33,6 @@ def text_of_file(data: bytes) -> str:
 
 async def read_file(http: Http) -> Response:
     """Decode the file in the request body and respond with ``{"text": ...}``. Nothing is stored."""
-    http.app.state.service.access.check(http.headers)
     try:
         data = await read_body(http)
     except ClientGone:

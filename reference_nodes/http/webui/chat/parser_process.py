@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from reference_nodes.callers.caller import FairThreads
+from reference_nodes.callers.shares import FairThreads
 
 log = logging.getLogger("dsdp.http")
 

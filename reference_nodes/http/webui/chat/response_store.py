@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import trio
 
+from reference_nodes.callers.caller import Permission, current_caller
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.completion.endpoint import catch_api_error
 from reference_nodes.http.webui.chat.response_buffer import ResponseBuffer
@@ -35,6 +36,8 @@ class ResponseStore:
         self.begun = 0
         """Total number of responses started."""
         self._responses: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
+        self._keys: dict[str, str] = {}
+        """The name of the key that requested each of them."""
         self._preparing: dict[trio.CancelScope, str] = {}
         self._discarded: dict[str, str] = {}
         """Why each response was discarded, by id, oldest first."""
@@ -43,9 +46,14 @@ class ResponseStore:
     def __contains__(self, name: str) -> bool:
         return name in self._responses
 
+    def is_own(self, name: str) -> bool:
+        """Return whether the current caller may read and stop a response. No key may use another's."""
+        caller = current_caller.get()
+        return caller.may(Permission.ADMIN) or self._keys.get(name, caller.name) == caller.name
+
     def find(self, name: str) -> ResponseBuffer:
         """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
-        if name in self._responses:
+        if name in self._responses and self.is_own(name):
             return self._responses[name][0]
         text = self._discarded.get(name, "The server no longer has this response. It has probably restarted.")
         raise ApiError(404, text, code="answer_gone")
@@ -95,13 +103,14 @@ class ResponseStore:
             self.stop(name, "The server discarded this response to make room for newer ones.")
         scope = trio.CancelScope()
         self._responses[heard.name] = heard, scope
+        self._keys[heard.name] = current_caller.get().name
         self._node.nursery.start_soon(self._run_until_expired, heard, work, scope)
 
     async def _run_until_expired(
         self, buffer: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope
     ) -> None:
         try:
-            with scope:
+            with scope, self._node.keys.until_revoked(current_caller.get().key):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_run, buffer, work)
                     del work  # it holds the request, which may be megabytes
@@ -111,6 +120,7 @@ class ResponseStore:
                     self.stop(buffer.name, f"This response has expired: it was not read for {minutes:g} minutes.")
         finally:
             self._responses.pop(buffer.name, None)
+            self._keys.pop(buffer.name, None)
             buffer.end(ApiError(503, STOPPED, code="stopped"))
 
 

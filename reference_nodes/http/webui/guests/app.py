@@ -6,20 +6,19 @@ A guest is a browser that joined by scanning a QR code. It can chat, and can dow
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from dsdpmodels.browser import KINDS
 from dsdpmodels.files._model_name import ModelName
-from reference_nodes.http.base.access import Access
+from reference_nodes.callers.caller import Permission
 from reference_nodes.http.base.asgi import Sender, read_body
 from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.completion.adapter import Api
 from reference_nodes.http.parsers.fields import Fields, read_json
@@ -39,17 +38,10 @@ GUEST_MAX_CONTEXT = 4096
 """Maximum tokens in a guest's prompt plus response. A longer prompt could delay all users for minutes."""
 
 
-class _Admitted(Access):
-    """Access policy that skips the key check: requests are only routed here if they carry this guest's key."""
-
-    def check(self, headers: Mapping[str, str]) -> None:
-        pass
-
-
 class _GuestChatEndpoint(ChatEndpoint):
-    def __init__(self, service: Service, answers: ResponseStore, guest: bytes, models: GuestModels) -> None:
+    def __init__(self, service: Service, answers: ResponseStore, models: GuestModels) -> None:
         super().__init__(service, answers)
-        self._guest, self._models = guest, models
+        self._models = models
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the guest target. A guest cannot load other models or learn which ones exist."""
@@ -60,7 +52,7 @@ class _GuestChatEndpoint(ChatEndpoint):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         try:
-            await super().answer(api, replace(request, guest=self._guest), target, sender)
+            await super().answer(api, request, target, sender)
         except RequestError as error:
             if error.code != TOO_LONG:
                 raise
@@ -74,13 +66,13 @@ class GuestApp:
 
     def __init__(self, service: Service, guest: bytes, book: GuestRegistry, models: GuestModels) -> None:
         self._guest, self._registry, self._models = guest, book, models
-        self.service = replace(service, access=_Admitted())
+        self.service = service
         self.answers = ResponseStore(service.node, single=True)
         self.routes = [
-            *routes_of(self.service, self.answers, _GuestChatEndpoint(self.service, self.answers, guest, models)),
-            Route("/dsdp/cluster", PollingEndpoint(self._view), methods=["GET", "POST"]),
-            Route("/dsdp/guest", self._rename, methods=["POST"]),
-            Route("/dsdp/guest/draft/{digest}/{part}", self._part, methods=["GET"]),
+            *routes_of(self.service, self.answers, _GuestChatEndpoint(self.service, self.answers, models)),
+            Route("/dsdp/cluster", PollingEndpoint(self._view), Permission.CHAT, ["GET", "POST"]),
+            Route("/dsdp/guest", self._rename, Permission.CHAT, ["POST"]),
+            Route("/dsdp/guest/draft/{digest}/{part}", self._part, Permission.CHAT),
         ]
 
     async def _view(self) -> dict[str, Any]:

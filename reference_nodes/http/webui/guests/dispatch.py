@@ -15,14 +15,14 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request as Http
 from starlette.responses import Response
-from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
 from dsdproto.identity import guest_id
-from reference_nodes.callers.caller import Caller
+from reference_nodes.callers.caller import GUEST_NAME, Caller
 from reference_nodes.http.base.access import key_of
 from reference_nodes.http.base.asgi import ClientGone, Sender, error_response
 from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.routes import CALLER, Route
 from reference_nodes.http.base.service import Service
 
 MAX_GUEST_REQUESTS = 8
@@ -76,13 +76,13 @@ class GuestDispatcher:
     def __init__(self, anonymous: Visitor, guests: Mapping[bytes, Visitor]) -> None:
         self._anonymous, self._guests = anonymous, guests
 
-    def identify(self, scope: Scope, source: str) -> Caller | None:
-        """Return the guest whose key a request carries, if any."""
+    async def identify(self, scope: Scope, source: str) -> Caller:
+        """Return the guest whose key a request carries, or an anonymous caller."""
         guest = guest_id(key_of(Headers(scope=scope)))
-        return Caller("guest", guest) if guest in self._guests else None
+        return Caller("guest", guest, GUEST_NAME) if guest in self._guests else Caller("anonymous", source)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._anonymous)
+        visitor = self._guests.get(scope[CALLER].key, self._anonymous)
         sender = Sender(send)
         # The node's port inspects only a connection's first request, and a proxy might reuse it for a WebSocket.
         sender.headers.append((b"connection", b"close"))

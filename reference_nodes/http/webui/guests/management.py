@@ -16,14 +16,15 @@ from typing import Any
 import segno
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from dsdproto.registry import Role
 from reference_nodes.addresses import TUNNELS, address_text, split_prefix
+from reference_nodes.callers.caller import Permission
 from reference_nodes.config import parse_address
 from reference_nodes.http.base.asgi import read_body
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.base.options import Invitation
+from reference_nodes.http.base.routes import Route
 from reference_nodes.http.base.service import Service
 from reference_nodes.http.parsers.fields import Fields, read_json
 from reference_nodes.http.transport.server import Connections
@@ -57,15 +58,15 @@ class GuestManager:
         self._invitation_ids: dict[bytes, str] = {}
         """The invitation that each guest redeemed, for those who joined since the node started."""
         anonymous = anonymous_visitor(
-            [*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service
+            [*page_routes(), Route("/dsdp/guest/enter", self._enter, Permission.PUBLIC, ["POST"])], service
         )
         dispatcher = GuestDispatcher(anonymous, self._visitors)
         self._connections = Connections(dispatcher, dispatcher.identify)
         self._permanent_ticket: str | None = None
         """The non-expiring ticket that was passed to ``on_code``."""
         self.routes = [
-            Route("/dsdp/guests", self._invite, methods=["POST"]),
-            Route("/dsdp/guests/{id}", self._remove, methods=["DELETE"]),
+            Route("/dsdp/guests", self._invite, Permission.ADMIN, ["POST"]),
+            Route("/dsdp/guests/{id}", self._remove, Permission.ADMIN, ["DELETE"]),
         ]
         """Routes to add to the owner's application."""
 
@@ -131,7 +132,6 @@ class GuestManager:
                 show(invitation)
 
     async def _invite(self, http: Http) -> Response:
-        self._service.access.check_change(http.headers)
         (address, code), ticket = self._invitation(VALID_SECONDS)
         expires = int(time.time() + VALID_SECONDS)
         invitation = {"id": _invitation_id(ticket), "address": address, "expires": expires, "code": code}
@@ -159,7 +159,6 @@ class GuestManager:
         self._node.guests.page = self._connections
 
     async def _remove(self, http: Http) -> Response:
-        self._service.access.check_change(http.headers)
         guest = next((key for key in self._apps if key.hex() == http.path_params["id"]), None)
         if guest is None:
             raise ApiError(404, "No guest device with this id is registered on this machine.", code="unknown_guest")

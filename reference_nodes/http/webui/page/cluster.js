@@ -30,6 +30,15 @@ export function showCluster(event) {
   say("model-places", status.models.join("\n"));
   say("survival", status.survival.replace("`--commit quorum`", "“Replicate responses”"));
   byId("needs-admin").hidden = event.admin;
+  byId("usage-part").hidden = !event.usage?.length;
+  redraw("usage", (event.usage ?? []).map(usageItem));
+}
+
+function usageItem({ key, model, month }) {
+  const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
+  const wait = `${(month.wait_ms / month.requests / 1000).toFixed(1)} s mean wait`;
+  const facts = [count(month.requests, "request"), count(month.prompt_tokens, "prompt token"), count(month.generated_tokens, "generated token"), wait];
+  return element("li", {}, element("strong", {}, key), ` with ${model}`, element("p", { class: "hint" }, facts.join(", ")));
 }
 
 // Keeps the machines' names and roles, but nothing that says what they do now.
@@ -39,6 +48,7 @@ export function markClusterStale() {
   byId("headline").replaceChildren(...(previous ? ["Out of date. The last update was at ", timeElement(previous.at), "."] : ["Not connected."]));
   byId("summary").textContent = previous ? "Out of date" : "Not connected";
   byId("problems").replaceChildren();
+  byId("usage-part").hidden = true;
   for (const id of ["gain", "pool", "model-places", "survival", "needs-admin"]) say(id, "");
   for (const id of ["fast-text", "alone-text"]) byId(id).textContent = "unknown";
   for (const each of byId("cluster").querySelectorAll("#nodes > li, #paths > figure")) each.removeAttribute("class");

@@ -1,0 +1,58 @@
+"""`dsdp key` and `dsdp usage`, with two `dsdp up` processes."""
+
+import json
+import subprocess
+
+import httpx
+import pytest
+
+from reference_nodes.cli.main import main
+from tests.nodes.control.up_processes import machine  # noqa: F401
+from tests.support.live_nodes import TARGET
+
+
+def dsdp(node, *words):
+    done = subprocess.run(**node.command(*words), capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def status_of(node, key):
+    url, headers = f"http://127.0.0.1:{node.http}/v1/completions", {"Authorization": f"Bearer {key}"} if key else {}
+    return httpx.post(url, json={"prompt": "1 2", "max_tokens": 3}, headers=headers, trust_env=False).status_code
+
+
+def test_a_key_works_on_every_machine_until_it_is_revoked(machine):  # noqa: F811
+    one, two = machine("--model", TARGET).start(), machine().start()
+    key = dsdp(one, "key", "add", "editor").strip()
+    assert [status_of(each, key) for each in (two, one)] == [200, 200]
+    rows = json.loads(dsdp(two, "usage", "--json", "--no-mdns", "--peer", one.address, "--peer", two.address))
+    assert [(x["key"], x["model"], x["requests"], x["generated_tokens"]) for x in rows] == [("editor", TARGET, 2, 6)]
+    assert not [
+        x for each in (one, two) for x in each.home.rglob("*") if x.is_file() and key.encode() in x.read_bytes()
+    ]
+    second = dsdp(two, "key", "add", "script").strip()
+    two.stop()
+    dsdp(one, "key", "rm", "editor")
+    assert status_of(one, key) == 401
+    two.options[two.options.index("--http") + 1] = f"0.0.0.0:{two.http}"
+    two.start()
+    assert [status_of(two, each) for each in (key, second, None)] == [401, 200, 401]
+    assert [each["name"] for each in json.loads(dsdp(two, "key", "list", "--json"))] == ["script"]
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        (["add", "Ann"], "dsdp key rm Ann"),
+        (["add", "two words"], "letters"),
+        (["add", "owner"], "Choose another"),
+        (["rm", "bob"], "dsdp key list"),
+        (["add"], "dsdp key add NAME"),
+    ],
+)
+def test_a_mistake_is_explained_and_changes_nothing(tmp_path, monkeypatch, capsys, words, advice):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    assert main(["init"]) == main(["key", "add", "ann"]) == 0
+    before = (file := tmp_path / "nodes/default/api-keys.json").read_bytes()
+    assert main(["key", *words]) == 2 and advice in capsys.readouterr().err and file.read_bytes() == before
