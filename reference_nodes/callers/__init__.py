@@ -1,4 +1,4 @@
-"""Who a request is from, and each caller's share of what is scarce.
+"""Who a request is from, its key and its usage, and each caller's share of what is scarce.
 
 May import ``paths``, ``polling`` and what those import.
 """

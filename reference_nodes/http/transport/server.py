@@ -34,8 +34,8 @@ from reference_nodes.network.transport import peer_name
 log = logging.getLogger("dsdp.http")
 
 IPV6_LOOPBACK = "::1"
-MAX_CONNECTIONS = 528
-"""Maximum connections with an authorized request in progress."""
+MAX_CONNECTIONS = 585
+"""Maximum connections with an authorized request in progress. API clients can have 512 of them."""
 SPARE_CONNECTIONS = 48
 """Additional connections that authorized requests cannot use, so health probes and new requests are always read."""
 SEND_SECONDS = 30.0
