@@ -78,6 +78,10 @@ class Forecast:
         return min(tenant.left, max(self.usual - tenant.grown, self.least))
 
 
+def _same_tag(tenant: Tenant) -> bytes:
+    return b""
+
+
 @dataclass(slots=True)
 class Admission(Generic[T]):
     """Admitted and queued sessions, under limits on their number and on their total KV cache positions.
@@ -89,7 +93,7 @@ class Admission(Generic[T]):
     sessions: int
     positions: int | None = None
     forecast: Forecast = field(default_factory=Forecast)
-    tag: Callable[[T], bytes] = lambda _: b""
+    tag: Callable[[T], bytes] = _same_tag
     use: RecentUse = field(default_factory=RecentUse)
     is_paused: bool = False
     """whether sessions that are still queued stay so, because the model is about to be unloaded"""

@@ -216,7 +216,8 @@ def without_downloads(machines: Iterable[Machine]) -> list[Machine]:
 
 def _load_error(model: str, members: Iterable[NodeReport], machines: Iterable[Machine]) -> LoadError | None:
     """Return why some machine could not load a model, or run its layers in a pool."""
-    failed = [x for report in members for x in report.models if x.name == model and x.reason is not None]
+    entries = [x for report in members for x in report.models if x.name == model]
+    failed = [x for x in entries if x.state == ModelState.FAILED or (x.state == ModelState.EMBEDDING and x.reason)]
     errors = [(each.reason or "", id_text(each.failed_on) if each.failed_on else None) for each in failed]
     errors += [(failure.reason, failure.node) for each in machines for failure in each.failures]
     if not errors:

@@ -100,7 +100,7 @@ async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatc
         assert [await post(api) for _ in range(14)] == [100] * 13 + [503]
         assert body_budget._budget.get().held == {Caller("client", "127.0.0.1"): 13 * MAX_BODY}
         assert await post(api, length=1 << 20) == await post(api, site.http.page_key) == 100
-        assert [await post(site.node.address, guest) for _ in range(2)] == [100, 503]
+        assert [await post(site.node.address, guest) for _ in range(7)] == [100] * 6 + [503]
 
 
 @settings(max_examples=25, deadline=None, derandomize=True)

@@ -16,6 +16,7 @@ from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.webui.chat.response_buffer import ResponseBuffer
 from reference_nodes.http.webui.chat.response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
 from tests.support.live_nodes import in_trio
+from reference_nodes.callers.key_store import KeyStore
 
 
 def with_mock_clock(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
@@ -34,6 +35,7 @@ class Node:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
         self.caller_stores = set()
+        self.keys = KeyStore(lambda: None)
 
 
 async def start_response(store: ResponseStore) -> ResponseBuffer:

@@ -69,7 +69,7 @@ def test_a_model_name_cannot_forge_a_line(capsys):
 def test_a_running_node_prints_only_through_echo():
     root = Path(reference_nodes.__file__).parent
     paths = [path for path in root.glob("*/**/*.py") if path.relative_to(root).parts[0] not in ("cli", "door", "text")]
-    paths += [*root.glob("cli/up_*.py"), *root.glob("cli/serv*.py")]
+    paths += [*root.glob("cli/up_*.py"), root / "cli/serve_command.py", root / "cli/serving.py"]
     paths.remove(root / "local" / "terminal_output.py")  # It defines `echo`.
     for path in paths:
         if "print(" in (source := path.read_text("utf-8")):

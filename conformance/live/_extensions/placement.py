@@ -130,13 +130,13 @@ async def largest_report(t: LiveHarness) -> None:
         pool=replace(pool, row_bytes=m.U32),
         links=(link,) * MAX_NEIGHBOURS,
         models=(replace(failed, failed_on=bytes(32), weights_id=bytes(16)),),
-        room=m.MemoryFit(whole=1, head=MAX_LAYERS, stage=MAX_LAYERS, share_ppm=m.U32),
+        room=m.MemoryFit(whole=1, head=MAX_LAYERS, stage=MAX_LAYERS, share_ppm=m.U32, gpu_ppm=m.U32),
         placements=(
             m.EncodedReport(payload=encode_payload(record)),
             m.EncodedReport(payload=bytes(m.MAX_MODEL_REPORT_BYTES)),
         ),
     )
-    await peer.send(m.PeerReport(node=node_report, settings=b"{}"))
+    await peer.send(m.PeerReport(node=node_report, settings=b"{}", keys=b"{}"))
     await _alive(peer, "PL-1")
 
 

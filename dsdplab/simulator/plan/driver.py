@@ -179,6 +179,7 @@ class Drive:
         most = self.fleet.scenario.drafting.drafters if self.drafters is None else self.drafters
         followers = self.fleet.scenario.following.count
         ask.client = Client(session, contract, most, origins=False, domain=self._domain, followers=followers)
+        ask.client.caller = bytes(32)  # A scenario has one workload, which is served in order of arrival.
         ask.client.disk = self.fleet.scenario.cache.disk_tokens > 0
         clients = self.fleet.clients[node.name]
         self._perform(node, clients.open(ask.client, link, node.machine.channel(link), FEATURES))

@@ -53,7 +53,7 @@ def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
 
 
 def test_a_brief_report_keeps_the_last_addresses_and_load():
-    reports = PeerReports(Mock(), m.PeerReport)
+    reports = PeerReports(Mock(), m.PeerReport, Mock())
     link = Mock(features=(Feature.PLACEMENT,))
     full = sample(m.PeerReport, full=True)
     assert full.addresses and full.load
@@ -78,7 +78,7 @@ def test_gather_waits_longer_only_for_the_first_leader(first_role, delays_s, wai
     hello = replace(HELLO, roles=(Role.LEADER,), features=(Feature.PLACEMENT,))
     links = [Mock(since=0.0, features=hello.features, peer=hello) for _ in delays_s]
     links[0].peer = replace(hello, roles=(first_role,))
-    reports = PeerReports(Mock(links=dict(enumerate(links))), m.PeerReport)
+    reports = PeerReports(Mock(links=dict(enumerate(links))), m.PeerReport, Mock())
 
     async def report(link, delay_s):
         await trio.sleep(delay_s)
