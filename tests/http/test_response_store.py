@@ -12,11 +12,11 @@ import pytest
 import trio
 import trio.testing
 
+from reference_nodes.callers.key_store import KeyStore
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.webui.chat.response_buffer import ResponseBuffer
 from reference_nodes.http.webui.chat.response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
 from tests.support.live_nodes import in_trio
-from reference_nodes.callers.key_store import KeyStore
 
 
 def with_mock_clock(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:

@@ -102,7 +102,7 @@ def test_sizes_are_those_of_the_codec() -> None:
 def test_round_level_open_and_attach_sizes_match_the_codec(number: int, prompt: int, output: int) -> None:
     request = Request(number, 0.0, 0, prompt, output)
     contract, session = SyntheticContracts().of(request, False), bytes(16)
-    opening = Open(session=session, contract=contract, max_drafters=1, origins=0)
+    opening = Open(session=session, contract=contract, max_drafters=1, origins=0, caller=bytes(32))
     attaching = Attach(session=session, contract=contract, committed=(), credit=0, window=1, width=1)
     assert OPEN_BYTES + extra_bytes(request) == size_of(opening)
     assert ATTACH_BYTES + extra_bytes(request) == size_of(replace(attaching, cache_domain=bytes(32)))

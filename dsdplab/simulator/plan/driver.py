@@ -25,7 +25,7 @@ from dsdproto.roles.client import Client, ClientState, Committed, Completed, Fai
 from dsdproto.wire.messages import Stats
 
 LONGEST_WAIT = 4.0
-FEATURES = frozenset({int(Feature.DISK)})
+FEATURES = frozenset({int(Feature.DISK), int(Feature.CALLERS)})
 """Those of its leader that a client looks for."""
 DOMAIN = bytes(31) + b"\1"
 

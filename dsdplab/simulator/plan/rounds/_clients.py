@@ -30,7 +30,9 @@ from dsdproto.wire.tokens import TOKEN_BYTES
 DUMMY_SESSION_ID, DUMMY_DIGEST = bytes(16), bytes(32)
 MINIMAL_CONTRACT = SyntheticContracts().of(Request(0, 0.0, 0, 1, 1), False)
 """Request parameters with a one-token prompt and a one-token response: the baseline for message sizes."""
-OPEN_BYTES = size_of(Open(session=DUMMY_SESSION_ID, contract=MINIMAL_CONTRACT, max_drafters=1, origins=0))
+OPEN_BYTES = size_of(
+    Open(session=DUMMY_SESSION_ID, contract=MINIMAL_CONTRACT, max_drafters=1, origins=0, caller=DUMMY_DIGEST)
+)
 ATTACH_BYTES = size_of(
     Attach(
         session=DUMMY_SESSION_ID,
