@@ -52,6 +52,12 @@ class DrafterEstimate:
     """from the HELLO of the process that was measured last"""
     outcomes: DraftOutcomes = field(default_factory=DraftOutcomes)
     """of that process"""
+    row: Duration = field(default_factory=Duration)
+    """time that each further session adds to a step, with its messages"""
+
+    def row_seconds(self, forward: float) -> float:
+        """Return :attr:`row`, or else a guess from the prefill. ``forward``: the target's single-row pass."""
+        return self.row.estimate(self.prefill_seconds(forward, 1))
 
     def restart(self, instance: bytes, is_local: bool) -> None:
         """Prepare for a new process of the drafter, which may have been repaired: forget what counts against it.

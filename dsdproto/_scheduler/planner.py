@@ -96,7 +96,7 @@ class DraftPlanner(VerifierEstimate):
         acceptance, second = costs.acceptance.estimate(sigmas=sigmas), costs.second.estimate(tuning.PRIOR_SECOND)
         step = costs.step_seconds(forward) * 0.5 ** (sigmas / (1.0 + costs.acceptance.trials) ** 0.5)
         if option.mode is not Mode.REMOTE:
-            step += costs.prefill_seconds(forward, sessions - 1)
+            step += (sessions - 1) * costs.row_seconds(forward)
         if option.mode is Mode.TURNS:
             return plan_sequential(rounds, [acceptance] * tuning.MAX_DEPTH, step, second).speedup
         # Drafting ahead for alternative verification results requires idle time during the forward pass.
@@ -112,7 +112,8 @@ class DraftPlanner(VerifierEstimate):
         self, option: Option, rounds: Sequence[float], tokens: int, sigmas: float = 0.0, sessions: int = 1
     ) -> float:
         """Return :meth:`speedup` over the next ``tokens`` tokens, including the drafter's prefill."""
-        return 1.0 / (1.0 / self.speedup(option, rounds, sigmas, sessions) + self._prefill(option) / rounds[0] / tokens)
+        prefill = sessions * self._prefill(option) / rounds[0] / tokens  # All sessions wait for it.
+        return 1.0 / (1.0 / self.speedup(option, rounds, sigmas, sessions) + prefill)
 
     def _prefill(self, option: Option) -> float:
         return option.costs.prefill_seconds(self.forward.single_row, option.unread)
@@ -133,8 +134,7 @@ class DraftPlanner(VerifierEstimate):
             if option.mode is Mode.TURNS and head > tuning.MIN_GAIN:
                 # Only one of the two runs and is measured, so the drafter gets the same optimism as the head.
                 sigmas = max(sigmas, optimism(option.costs.acceptance))
-            speedup = self.net_speedup(option, rounds, tokens, sigmas, sessions)
-            return speedup / tuning.CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
+            return self.net_speedup(option, rounds, tokens, sigmas, sessions) / _margin(option.mode, sessions)
 
         def rank(scored: tuple[Option | None, float]) -> float:
             option, speedup = scored
@@ -202,6 +202,13 @@ def find_planner(planners: dict[tuple[bytes, str], DraftPlanner], verifier: byte
         return DraftPlanner(drafters=next((each.drafters for key, each in planners.items() if key[1] == target), {}))
 
     return touch(planners, (verifier, target), create, tuning.MAX_VERIFIERS)
+
+
+def _margin(mode: Mode, sessions: int) -> float:
+    """Return the factor by which a mode's expected speedup is discounted in a comparison."""
+    if mode is Mode.CONCURRENT:
+        return tuning.CONCURRENT_MARGIN
+    return tuning.BATCH_MARGIN if mode is Mode.TURNS and sessions > 1 else 1.0
 
 
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:

@@ -89,32 +89,3 @@ def plan_concurrent(
         if rate * baseline_s > best.speedup:
             best = Plan(rate * baseline_s, depth)
     return best
-
-
-def round_value(rounds: Sequence[float], reach: Sequence[float], rate: float) -> float:
-    """Return a round's best net gain: its expected tokens, minus its duration times ``rate`` (tokens per second).
-
-    :param reach: probability of each available draft to be accepted, in descending order.
-    """
-    best, tokens = 1.0 - rate * rounds[0], 1.0
-    for seconds, probability in zip(rounds[1:], reach):
-        tokens += probability
-        best = max(best, tokens - rate * seconds)
-    return best
-
-
-def value_after_drafting(
-    rounds: Sequence[float], reach: Sequence[float], rate: float, leaf: float, acceptance: float, step: float
-) -> float:
-    """Return the best :func:`round_value` after at least one more draft step, less the time that the steps take.
-
-    :param leaf: probability that the draft which the next step extends is accepted; 1 for the verified prefix.
-    """
-    extended, values = list(reach), []
-    for steps in range(1, tuning.MAX_DEPTH + 1):
-        leaf *= acceptance
-        extended = sorted([*extended, leaf], reverse=True)
-        values.append(round_value(rounds, extended, rate) - steps * step * rate)
-        if leaf * acceptance < step * rate:
-            break
-    return max(values)

@@ -48,7 +48,18 @@ class VerifierEstimate:
 
     def rounds(self, max_drafts: int = tuning.MAX_DEPTH, sessions: int = 1) -> list[float]:
         """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``."""
-        return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts, sessions)]
+        if sessions > 1:
+            return self.batch_rounds(sessions, sessions * max_drafts)[::sessions]
+        return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts)]
+
+    def batch_rounds(self, sessions: int, max_drafts: int) -> list[float]:
+        """Return the durations of a round of ``sessions`` with 0 to ``max_drafts`` drafts in all.
+
+        A steady batch sees few different sizes, so its curve is optimistic. Rows cannot be faster than in a prefill.
+        """
+        curve = self.forward.curve(sessions + max_drafts)[sessions - 1 :]
+        row_s = min(self.position_s, curve[0] / sessions) if self.knows_prefill else 0.0
+        return [max(seconds, rows * row_s) + self.overhead for rows, seconds in enumerate(curve, sessions)]
 
     def observe_round(
         self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()

@@ -15,6 +15,8 @@ class Turn:
     channel: int
     nodes: int | None
     """draft tree nodes to expand in one step before replying with :class:`TurnDone`; 0: wait; None: run freely"""
+    is_last: bool = True
+    """False: the same step has further turns, so do not begin yet"""
 
 
 @dataclass(frozen=True, slots=True)

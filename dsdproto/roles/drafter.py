@@ -185,8 +185,11 @@ class Drafter(Speaker):
             case Computed():
                 self._computed(event, now)
                 self._make_room(now)
-            case Turn() if (LOCAL_FAR, event.channel) in self.sessions:
-                self._take_turn(self.sessions[LOCAL_FAR, event.channel], event.nodes)
+            case Turn():
+                if (LOCAL_FAR, event.channel) in self.sessions:
+                    self._take_turn(self.sessions[LOCAL_FAR, event.channel], event.nodes)
+                if not event.is_last:
+                    return self.taken()
             case TimerFired() if event.key == FORGET:
                 self._expire(now)
             case TimerFired():
@@ -507,7 +510,7 @@ class Drafter(Speaker):
             nodes = self._frontier(session, self._expansions(session))
             if nodes:
                 chosen.append((session, nodes))
-            if len(chosen) == self.config.sessions_per_job:
+            if len(chosen) >= self.config.sessions_per_job and not session.turn:  # A batch takes its turn together.
                 break
         if (due := self.cache.trim(order, self.config.positions, self.config.prefix_cache, now)) is not None:
             self.out.append(SetTimer(CACHE_EXPIRY, due))

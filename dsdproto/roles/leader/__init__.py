@@ -13,6 +13,7 @@ and mark a session that can continue with ``leader.mark_due``.
 ``workers``           attaching, releasing and replacing the verifier and drafters
 ``_drafting``         the cost model decides which drafters get credit
 ``_local_drafts``     the node's own drafter takes turns with the target, or n-gram lookup replaces it
+``_batches``          sessions that share a pass draft together, and compete for its rows
 ``_idle_scoring``     measuring that drafter on the last response while the leader is idle
 ``_gains``            the measured speedups that status reports
 ``rounds``            one round: proposals, selecting drafts, the verdict, ADVANCE

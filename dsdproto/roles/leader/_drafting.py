@@ -144,6 +144,7 @@ def record_contributions(leader: LeaderState, session: Session, seat: VerifierHa
         drafter.costs.behind |= len(drafter.lag.unanswered) >= tuning.REPLAN_ROUNDS
         if drafter.rests:  # Growing uncertainty is what earns a paused drafter another trial.
             drafter.costs.acceptance.age(0.999)
+            drafter.costs.row.age(drafter.costs.prefill_seconds(forward_s, 1))
             if _contender(session, drafter) is Contender.REMOTE:
                 drafter.costs.step.age(tuning.PRIOR_STEP * forward_s)
         if session.guest_seat is None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from math import log2
 
 from dsdproto._scheduler import tuning
+from dsdproto._scheduler.batch import best_step, round_value
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto._scheduler.planner import BASELINE, Mode
-from dsdproto._scheduler.speedup import round_value, value_after_drafting
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.effects import Tell
 from dsdproto.policy._draft_context import tokens_to_prefill
@@ -19,7 +19,7 @@ from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn
 from dsdproto.roles.leader._drafting import takes_turns
 from dsdproto.roles.leader.rounds import reach_of
-from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterHandle, Session, Step, VerifierHandle
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterHandle, Session, Step
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import DrafterEntry
 
@@ -34,48 +34,93 @@ def schedule(leader: LeaderState, session: Session, drafter: DrafterHandle) -> N
         leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], 0 if drafter.takes_turns else None)))
 
 
-def take_turn(leader: LeaderState, session: Session, verifier: VerifierHandle, now: float) -> float | None:
-    """Start another draft step if it is worth its time. Return until when to wait for it, or None to verify now."""
-    # This needs an unpaused drafter, and a round after the first whose wait for drafts has not timed out.
-    drafter = next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
-    planner = session.drafting.planner
-    if drafter is None or planner is None or session.drafting.decision is None or not session.rounds or session.waited:
+def take_turn(leader: LeaderState, session: Session, now: float) -> float | None:
+    """Start another draft step for one session if that pays. Return until when to wait, or None to verify now."""
+    if (drafter := _on_turn(session)) is None:
         return None
-    if drafter.step is None and drafter.exhausted_at != session.chain.position:
-        forward_s, costs = planner.forward.single_row, drafter.costs
-        if nodes := _nodes_worth_expanding(session, verifier, drafter):
-            expected_s = costs.step_seconds(forward_s) + costs.prefill_seconds(forward_s, drafter.unread)
-            timeout_s = max(tuning.STEP_TIMEOUT_FACTOR * expected_s, tuning.MIN_STEP_TIMEOUT_S)
-            drafter.step = Step(now, now + timeout_s, drafter.sent)
-            leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes)))
+    start_step(leader, [session], now)
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
 
 
-def _nodes_worth_expanding(session: Session, verifier: VerifierHandle, drafter: DrafterHandle) -> int:
-    """Return how many draft tree nodes the next step should expand, or 0 if verifying now is better.
+def _on_turn(session: Session) -> DrafterHandle | None:
+    """Return the drafter that may take a step: an unpaused one, after the first round, unless a wait has timed out."""
+    if session.drafting.planner is None or session.drafting.decision is None or not session.rounds or session.waited:
+        return None
+    return next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
 
-    Compare the expected gain in tokens of verifying the current tree with that of drafting more first. Both follow from
-    each node's acceptance probability, and from the duration of a verification round for each number of drafts.
+
+def start_step(leader: LeaderState, sessions: list[Session], now: float) -> Session | None:
+    """Start one draft step for those of a pass's sessions for which it pays. Return the last of them, if any."""
+    drafters = {x.id: own for x in sessions if (own := _on_turn(x)) and own.step is None}
+    drafters = {x.id: own for x in sessions if (own := drafters.get(x.id)) and own.exhausted_at != x.chain.position}
+    if not drafters or not (nodes := _nodes_worth_expanding(sessions, drafters)):
+        return None
+    chosen = [(each, drafters[each.id]) for each in sessions if each.id in nodes]
+    first, costs = chosen[0][0], chosen[0][1].costs
+    assert first.drafting.planner is not None and first.verifier is not None
+    forward_s, unread = first.drafting.planner.forward.single_row, sum([drafter.unread for _, drafter in chosen])
+    expected_s = costs.step_seconds(forward_s) + costs.prefill_seconds(forward_s, unread + len(chosen) - 1)
+    deadline = now + max(tuning.STEP_TIMEOUT_FACTOR * expected_s, tuning.MIN_STEP_TIMEOUT_S)
+    is_quiet = len(sessions) == len(leader.links[first.verifier.key[0]].served) and not unread
+    for session, drafter in chosen:
+        is_last = session is chosen[-1][0]
+        drafter.step = Step(now, deadline, drafter.sent, len(chosen) if is_last and is_quiet else 0)
+        leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes[session.id], is_last)))
+    return chosen[-1][0]
+
+
+def batch_rounds(sessions: list[Session], max_drafts: int) -> tuple[list[float], float]:
+    """Return the durations of these sessions' round with 0, 1, ... drafts in all, and their usual tokens per second."""
+    state, verifier, count = sessions[0].drafting, sessions[0].verifier, len(sessions)
+    assert state.planner is not None and verifier is not None
+    if count == 1:  # Any others in its pass are assumed to take as many drafts.
+        rounds = state.planner.rounds(min(max_drafts, verifier.max_nodes), state.sessions)
+    else:  # More rows than the largest tree has would need a second pass.
+        rounds = state.planner.batch_rounds(count, max(min(max_drafts, verifier.max_nodes + 1 - count), 0))
+    speedups = [each.drafting.decision.speedup if each.drafting.decision else 1.0 for each in sessions]
+    return rounds, sum(speedups) / rounds[0]
+
+
+def _nodes_worth_expanding(sessions: list[Session], drafters: dict[bytes, DrafterHandle]) -> dict[bytes, int]:
+    """Return how many draft tree nodes the next step should expand, by session. Empty: verifying now is better.
+
+    Compare the expected gain in tokens of verifying the current trees with that of drafting more first. Both follow
+    from each node's acceptance probability, and from the duration of a verification round for each number of drafts.
     """
-    state, costs = session.drafting, drafter.costs
-    assert state.planner is not None and state.decision is not None
-    if not len(session.trie):
-        return 1
-    subtree = session.trie.best_subtree(verifier.max_nodes)
-    accept_probs = reach_of(session.trie, subtree)
-    own = [index for index, node in enumerate(subtree.nodes) if node in drafter.known]
-    parents = {subtree.parents[index] - 1 for index in own}
-    leaves = [accept_probs[index] for index in own if index not in parents] or [1.0]
-    round_s = state.planner.rounds(min(len(accept_probs) + 8, verifier.max_nodes), state.sessions)
-    rate, acceptance = state.decision.speedup / round_s[0], costs.acceptance.estimate()
-    row_s = costs.prefill_seconds(round_s[0], 1)
-    step_s = costs.step_seconds(round_s[0]) + (state.sessions - 1) * row_s
+    if empty := [each.id for each in sessions if each.id in drafters and not len(each.trie)]:
+        return dict.fromkeys(empty, 1)  # The planner has found that drafting pays.
+    present: list[float] = []
     # Other sources mostly propose the same tokens, so the drafter has to beat them with its own.
-    gain = value_after_drafting(round_s, [accept_probs[index] for index in own], rate, leaves[0], acceptance, step_s)
-    if gain <= round_value(round_s, accept_probs, rate):
-        return 0
-    # Also expand the second leaf if its expected tokens outweigh the time of the extra rows.
-    return 2 if len(leaves) > 1 and leaves[1] * acceptance > rate * (row_s + round_s[-1] / len(round_s)) else 1
+    own: list[float] = []
+    leaves: dict[bytes, list[float]] = {}
+    for session in sessions:
+        assert session.verifier is not None
+        subtree = session.trie.best_subtree(session.verifier.max_nodes)
+        reach, drafter = reach_of(session.trie, subtree), drafters.get(session.id)
+        indices = [index for index, node in enumerate(subtree.nodes) if drafter is None or node in drafter.known]
+        present += reach
+        own += [reach[index] for index in indices]
+        if drafter is not None:
+            parents = {subtree.parents[index] - 1 for index in indices}
+            leaves[session.id] = [reach[index] for index in indices if index not in parents] or [1.0]
+    round_s, rate = batch_rounds(sessions, len(present) + 8 + 2 * (len(leaves) - 1))
+    state, costs = sessions[0].drafting, next(iter(drafters.values())).costs
+    assert state.planner is not None
+    forward_s = round_s[0] if len(sessions) == 1 else state.planner.forward.single_row
+    acceptance, row_s = costs.acceptance.estimate(), costs.row_seconds(forward_s)
+    others = state.sessions - 1 if len(sessions) == 1 else 0
+
+    def step_seconds(count: int) -> float:
+        return costs.step_seconds(forward_s) + (others + count - 1) * row_s
+
+    order = sorted(leaves, key=lambda session: -leaves[session][0])
+    tips = [leaves[session][0] for session in order]
+    gain, count = best_step(round_s, sorted(own, reverse=True), rate, tips, acceptance, step_seconds)
+    if gain <= round_value(round_s, sorted(present, reverse=True), rate):
+        return {}
+    # Also expand a second leaf if its expected tokens outweigh the time of the extra rows.
+    second_cost = rate * (row_s + round_s[-1] / (len(round_s) + len(sessions) - 1))
+    return {x: 2 if len(leaves[x]) > 1 and leaves[x][1] * acceptance > second_cost else 1 for x in order[:count]}
 
 
 def turn_done(leader: LeaderState, channel: int, now: float) -> None:
@@ -93,6 +138,8 @@ def turn_done(leader: LeaderState, channel: int, now: float) -> None:
         elif seconds:
             costs.step.observe(seconds)
             costs.replayed = False
+    elif (rows := drafter.step.timed_rows) > 1 and (planner := owner.session.drafting.planner) and not drafter.busy:
+        costs.row.observe(max(seconds - costs.step_seconds(planner.forward.single_row), 0.0) / (rows - 1))
     drafter.step, drafter.unread, drafter.busy = None, 0, False
     leader.mark_due(owner.session)
 

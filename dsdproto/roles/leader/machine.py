@@ -47,6 +47,7 @@ from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles._turns import TurnDone
 from dsdproto.roles.leader import (
     _autoscaling,
+    _batches,
     _draft_head,
     _drafting,
     _failover,
@@ -68,6 +69,7 @@ from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, plan_round, record_of, take_proposal, take_verdict
 from dsdproto.roles.leader.session import DrafterHandle, InFlight, Session, TakeOver, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
+from dsdproto.trie import Subtree
 from dsdproto.wire.messages import (
     Assigned,
     Attached,
@@ -85,6 +87,8 @@ from dsdproto.wire.messages import (
 LAST = (Role.CLIENT, Role.VOTER, Role.DRAFTER, Role.VERIFIER)
 """Order in which a session handles the roles of a lost link. Losing the client may end the session, and the choice of
 the next verifier depends on which peers remain."""
+_BATCH = "batch"
+"""Timer, with the key of a batch: it has waited long enough."""
 _SCHEDULE = ("schedule", b"")
 """Timer: look for overdue verifiers, migrations and probes."""
 
@@ -118,6 +122,8 @@ class Leader(LeaderState):
                 _local_drafts.turn_done(self, event.channel, now)
         if self.due:
             self._next_rounds(now)
+        if self.batches:
+            self._next_batches(now)
         if self.audits.waiting or self.audits.running:
             audits.schedule_audits(self, now)
         return self.taken()  # Drain the queued effects.
@@ -211,6 +217,8 @@ class Leader(LeaderState):
         assert isinstance(event.key, tuple)
         if event.key == _idle_scoring.TIMER:
             _idle_scoring.timer_fired(self, now)
+            return
+        if event.key[0] == _BATCH:  # Every event makes the batches check their deadlines.
             return
         if event.key == _SCHEDULE:
             self._schedule(now)
@@ -370,14 +378,44 @@ class Leader(LeaderState):
         for session in due.values():
             self._next_round(session, now)
 
-    def _next_round(self, session: Session, now: float) -> None:
-        """Send the next VERIFY, if the session is ready for it."""
+    def _ready_verifier(self, session: Session) -> VerifierHandle | None:
+        """Return the session's verifier if it can be sent a VERIFY now."""
         seat = session.verifier
         if session.id not in self.sessions or seat is None or not seat.ready or session.in_flight is not None:
-            return
+            return None
         if session.finish is not None or not session.may_commit:
-            return
+            return None
         if session.ballot is not None and len(session.ballot.pending) >= self.config.pipeline:
+            return None
+        return seat
+
+    def _next_batches(self, now: float) -> None:
+        """Start the next draft step or round of each batch that waits for nothing else."""
+        for key, batch in list(self.batches.items()):
+            if not _batches.is_waiting(self, batch, now):
+                seats = {each.id: self._ready_verifier(each) for each in batch.ready.values()}
+                batch.ready = {x: batch.ready[x] for x, seat in seats.items() if seat and seat.key[0] == key[0]}
+                if deadline := _batches.wait_until(self, key[0], batch, now) if batch.ready else None:
+                    self.out.append(SetTimer((_BATCH, key), deadline))
+                    continue
+                del self.batches[key]
+                self.out.append(CancelTimer((_BATCH, key)))
+                sessions = list(batch.ready.values())
+                for session, drafts in zip(sessions, _batches.choose_drafts(self, key[0], sessions)):
+                    self._verify(session, drafts, now)
+
+    def _verify(self, session: Session, drafts: Subtree, now: float) -> None:
+        seat = session.verifier
+        assert seat is not None
+        self.out.append(CancelTimer(("drafts", session.id)))
+        _failover.catch_up(self, session, seat)
+        planner = _drafting.planner_of(self, session)
+        guesses = _draft_head.drafts_to_request(self.links[seat.key[0]], session, seat, planner)
+        self.out.append(Send(*seat.key, ask(session, seat, drafts, now, guesses)))
+
+    def _next_round(self, session: Session, now: float) -> None:
+        """Send the next VERIFY, if the session is ready for it."""
+        if (seat := self._ready_verifier(session)) is None:
             return
         if session.followers:
             _failover.switch_if_draining(self, session, now)
@@ -388,9 +426,11 @@ class Leader(LeaderState):
             return
         verifier = self.links[seat.key[0]]
         planner = _drafting.planner_of(self, session)
+        if _batches.join(self, session):
+            return
         cost = verifier.cost_of(session.model, planner.cost if self.config.never_slower else None)
         shared = session.guest_seat is not None and len(verifier.served) > 1
-        if (deadline := _local_drafts.take_turn(self, session, seat, now)) is not None:
+        if (deadline := _local_drafts.take_turn(self, session, now)) is not None:
             self.out.append(SetTimer(("drafts", session.id), deadline))
             return
         paused = _drafting.all_paused(self, session)
@@ -398,10 +438,7 @@ class Leader(LeaderState):
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return
-        self.out.append(CancelTimer(("drafts", session.id)))
-        _failover.catch_up(self, session, seat)
-        guesses = _draft_head.drafts_to_request(verifier, session, seat, planner)
-        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
+        self._verify(session, plan.subtree, now)
 
     def _verdict(self, session: Session, seat: VerifierHandle, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]

@@ -115,16 +115,7 @@ def plan_round(
     """
     if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
         return Plan(session.trie.best_subtree(0), None)
-    contract, position = session.contract, session.chain.position
-    room = min(len(contract.prompt) + contract.max_tokens, seat.max_context) - position
-    if isinstance(session.window, AsTheyCome):
-        # Verify the chain that the engine takes. A correction inside the tree would delay the verdict (clause V-19).
-        subtree = _best_chain(session.trie, min(seat.max_nodes, room, session.window.max_depth(session.id)))
-    else:
-        subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
-    if not trees:
-        subtree = likeliest_chain(subtree)
-    reach = reach_of(session.trie, subtree)
+    subtree, reach = candidates(session, trees)
     outlook = Outlook(
         reach=reach,
         seconds=cost.curve(1 + len(reach)),
@@ -135,13 +126,32 @@ def plan_round(
         drafters=sum(
             [drafter.lag.missed < MAX_MISSED_ROUNDS and not drafter.rests for drafter in session.drafters.values()]
         ),
-        room=room,
+        room=_tokens_left(session, seat),
         elapsed=now - session.verified_at,
         rounds=session.rounds,
         waited=session.waited,
     )
     choice = session.window.choose(outlook)
     return Plan(first_nodes(subtree, choice.count), None if choice.wait is None else now + choice.wait)
+
+
+def candidates(session: Session, trees: bool) -> tuple[Subtree, list[float]]:
+    """Return all drafts that the session's verifier could take, best first, and their :func:`reach_of`."""
+    seat = session.verifier
+    assert seat is not None
+    room = _tokens_left(session, seat)
+    if isinstance(session.window, AsTheyCome):
+        # Verify the chain that the engine takes. A correction inside the tree would delay the verdict (clause V-19).
+        subtree = _best_chain(session.trie, min(seat.max_nodes, room, session.window.max_depth(session.id)))
+    else:
+        subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
+    if not trees:
+        subtree = likeliest_chain(subtree)
+    return subtree, reach_of(session.trie, subtree)
+
+
+def _tokens_left(session: Session, seat: VerifierHandle) -> int:
+    return min(len(session.contract.prompt) + session.contract.max_tokens, seat.max_context) - session.chain.position
 
 
 def _best_chain(trie: DraftTrie, max_depth: int) -> Subtree:

@@ -102,6 +102,8 @@ class Step:
     deadline: float
     sent: int
     """number of draft tokens that the drafter had proposed before this step"""
+    timed_rows: int = 0
+    """for the last session of a step that nothing disturbs: the number of its sessions"""
 
 
 @dataclass(slots=True)

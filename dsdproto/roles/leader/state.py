@@ -87,6 +87,15 @@ class Probe:
 
 
 @dataclass(slots=True)
+class Batch:
+    """Sessions whose next VERIFY messages are sent together."""
+
+    ready: dict[bytes, Session] = field(default_factory=dict)
+    awaited: Session | None = None
+    """one whose verdict or draft step they were last found to wait for"""
+
+
+@dataclass(slots=True)
 class LeaderState(Speaker):
     """State that the leader's functions operate on. They use no callbacks: they append effects to :attr:`out`, in
     order, and add sessions that can continue to :attr:`due`.
@@ -125,6 +134,8 @@ class LeaderState(Speaker):
     continuations: Continuations = field(default_factory=Continuations, init=False)
     preferred: tuple[bytes, ...] = ()
     """node ids of the verifiers to schedule by measurement; others get a session only if none of these can take it"""
+    batches: dict[tuple[int, str], Batch] = field(default_factory=dict)
+    """by the verifier's link and the model"""
     due: dict[bytes, Session] = field(default_factory=dict)
     """sessions whose next round may begin after the current event is handled"""
     needs: dict[str, CapacityModel] = field(default_factory=dict)

@@ -36,7 +36,19 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from dsdproto.effects import Computed, Effect, Event, Key, LinkDown, LinkUp, Received, Send, SetTimer, TimerFired
+from dsdproto.effects import (
+    LOCAL_FAR,
+    Computed,
+    Effect,
+    Event,
+    Key,
+    LinkDown,
+    LinkUp,
+    Received,
+    Send,
+    SetTimer,
+    TimerFired,
+)
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
@@ -139,6 +151,11 @@ class Verifier(VerifierState):
         """Return the number of sessions being verified, and how many more would be accepted."""
         return self.served, 0 if self.queue.admission.waiting else max(0, self.config.max_sessions - self.served)
 
+    def _hold_next_pass(self, now: float) -> None:
+        """Start no pass until the messages that have already arrived are handled."""
+        if not self.gathering.open:
+            self.out.append(SetTimer(BEGIN, now + self.gathering.begin()))
+
     def _received(self, event: Received, now: float) -> None:
         key = (event.link, event.channel)
         match event.message:
@@ -146,11 +163,13 @@ class Verifier(VerifierState):
                 self._assign(key, assign, now)
             case Verify() as verify:
                 requests.handle_verify(self, key, verify, now)
+                # The node's own leader sends a batch's requests at once. The first must not start a pass alone.
+                if event.link == LOCAL_FAR and len(self.sessions) > 1 and self.config.forwards == 1:
+                    self._hold_next_pass(now)
             case Follow() as follow:
                 requests.handle_follow(self, key, follow, now)
                 # Wait briefly, so that a VERIFY right after it (clause L-16) shares a forward pass with these tokens.
-                if not self.gathering.open:
-                    self.out.append(SetTimer(BEGIN, now + self.gathering.begin()))
+                self._hold_next_pass(now)
             case Release():
                 leaving.released(self, key, now)
                 leaving.drop(self, key)

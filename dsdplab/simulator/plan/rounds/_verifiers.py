@@ -76,8 +76,9 @@ class Verifier:
         self._batch_delay.came(session.key)  # The next batch no longer waits for this session.
         session.asked_at = now
         self.requests.append(session)
-        if not (self._busy or self._batch_delay.open):
-            self._start()
+        if len(self.admission.inside) > 1 and not self._batch_delay.open:  # Others may be sent at the same moment.
+            self.world.at(now + self._batch_delay.begin(), self._begin)
+        self._start()
 
     def release(self, session: Session) -> None:
         """Release a finished session."""
