@@ -17,15 +17,20 @@ from reference_nodes.network.known_addresses import local_addresses_and_interfac
 from reference_nodes.trust import NodeIdentity
 
 Documents = list[dict[str, Any]]
+MIN_BROWSE_S = 0.2
+"""An mDNS responder delays its answer by up to 120 ms (RFC 6762, section 6)."""
 
 
 async def with_known(
-    identity: NodeIdentity, announced: Callable[[], Awaitable[Documents]], seconds: float
+    identity: NodeIdentity, announced: Callable[[trio.CancelScope], Awaitable[Documents]], seconds: float
 ) -> Documents:
     """Return the status documents from ``announced``, plus those of other nodes that respond at a saved address.
 
-    :param seconds: timeout for each step of one query. All queries run concurrently with ``announced``.
+    :param announced: browses in the given scope, which ends early if the nodes that responded miss no peer.
+    :param seconds: timeout for browsing, and for each step of one query. They all run concurrently.
     """
+    began = trio.current_time()
+    browsing = trio.move_on_at(began + seconds)
     answers: dict[str, dict[str, Any]] = {}
 
     async def query(address: str, queries: trio.CancelScope) -> None:
@@ -36,6 +41,8 @@ async def with_known(
                 cluster_views = [view for view in map(StatusView, answers.values()) if knows_cluster(view)]
                 if cluster_views and all(_linked(each) <= answers.keys() for each in cluster_views):
                     queries.cancel()  # the other addresses are stale, or lead to the same nodes
+                    if not any(each["dialing"] for each in cluster_views):
+                        browsing.deadline = began + MIN_BROWSE_S
 
     async def query_all() -> None:
         async with trio.open_nursery() as queries:
@@ -44,7 +51,7 @@ async def with_known(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(query_all)
-        found = await announced()
+        found = await announced(browsing)
     more = [each for node, each in answers.items() if all(other.get("node") != node for other in found)]
     return sorted(found + more, key=lambda each: str(each["asked_at"]))
 

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import Q4
 from dsdproto.errors import NodeError
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import home_of
-from reference_nodes.cli.status_command import _announced
+from reference_nodes.cli.status_command import LISTEN_SECONDS, _announced
 from reference_nodes.cluster.status_view import StatusView, is_engine_entry, names_in, short, trusted_fields
 from reference_nodes.local.pid_file import NodeNotLocal, process_of
 from reference_nodes.node import Node, open_node
@@ -66,7 +66,8 @@ async def client_of(args: argparse.Namespace, nodes: Collection[NodeIdentity]) -
     identity = load_identity(home, asking_name(home, None))
     config, _ = await client_config(args, identity)
     if config.interfaces is not None:  # By itself, a client dials only leaders and voters.
-        announced = [address for addresses in await _announced(args, identity) for address in addresses]
+        found = await _announced(args, identity, trio.move_on_after(LISTEN_SECONDS))
+        announced = [address for addresses in found for address in addresses]
         config = replace(config, known=(*config.known, *announced))
     async with open_node(config) as client:
         with trio.move_on_after(CONNECT_TIMEOUT_S):

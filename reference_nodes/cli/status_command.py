@@ -21,6 +21,8 @@ from reference_nodes.display.speedup import reported_speedup
 from reference_nodes.network.happy_eyeballs import first_success
 
 if TYPE_CHECKING:
+    import trio
+
     from reference_nodes.trust import NodeIdentity
 
 LISTEN_SECONDS = 2.0
@@ -105,24 +107,28 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
     """Status documents of the nodes given with ``--peer``, or of those that announce themselves or that this machine's
     node knows. One that was given or is announced, and does not answer, has an ``error``.
     """
+    import trio
+
     from reference_nodes.cli.known_nodes import with_known
 
-    async def asked() -> list[dict[str, Any]]:
-        nodes = [(peer,) for peer in args.peer] or ([] if args.no_mdns else await _announced(args, identity))
+    async def asked(browsing: trio.CancelScope) -> list[dict[str, Any]]:
+        nodes = [(peer,) for peer in args.peer] or ([] if args.no_mdns else await _announced(args, identity, browsing))
         found = [await _ask(addresses, identity) for addresses in nodes]
         return [each for each in found if args.peer or StatusView(each)["error"]["code"].text != "revoked"]
 
-    return await (asked() if args.peer else with_known(identity, asked, LISTEN_SECONDS))
+    return await (asked(trio.CancelScope()) if args.peer else with_known(identity, asked, LISTEN_SECONDS))
 
 
-async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[tuple[str, ...]]:
+async def _announced(
+    args: argparse.Namespace, identity: NodeIdentity, scope: trio.CancelScope
+) -> list[tuple[str, ...]]:
     """Addresses of the nodes of our cluster that announce themselves now."""
     from reference_nodes.cli.network import looking_places
     from reference_nodes.network.browsing import announced_nodes
     from reference_nodes.network.discovery import MulticastUnavailable
 
     try:
-        return await announced_nodes(looking_places(args, identity), identity.cluster_id, LISTEN_SECONDS)
+        return await announced_nodes(looking_places(args, identity), identity.cluster_id, scope)
     except MulticastUnavailable as error:
         say(f"note: {error}")
         return []

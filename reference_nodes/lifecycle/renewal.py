@@ -18,7 +18,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 from cryptography import x509
@@ -37,7 +37,6 @@ from reference_nodes.network.happy_eyeballs import first_success
 from reference_nodes.network.known_addresses import load_all_known, local_addresses_and_interfaces
 from reference_nodes.network.log_once import LogOnce
 from reference_nodes.paths import cluster_dir, replace_file
-from reference_nodes.running import Node
 from reference_nodes.trust import (
     Cluster,
     NodeIdentity,
@@ -52,6 +51,9 @@ from reference_nodes.trust.home import local_identities
 from reference_nodes.trust.limits import certified_roles, fleet_of, parent_node
 from reference_nodes.trust.members import DENIED, barred, denied
 from reference_nodes.trust.tokens import TokenExhausted, load_token
+
+if TYPE_CHECKING:  # Every command imports this module, and most need no node.
+    from reference_nodes.running import Node
 
 log = logging.getLogger("dsdp.renewal")
 
@@ -258,7 +260,8 @@ async def recover(
         except JoinUnreachable:
             if not mdns:
                 raise
-            nodes = await announced_nodes(discovery_interfaces(interfaces, identity), identity.cluster_id, BROWSE_S)
+            places = discovery_interfaces(interfaces, identity)
+            nodes = await announced_nodes(places, identity.cluster_id, trio.move_on_after(BROWSE_S))
             await renew(identity, islice(chain(*nodes), MAX_DISCOVERED))
     except (NodeError, OSError) as error:
         log.warning("cannot renew the certificate of %r: %s", name, one_line(str(error)))

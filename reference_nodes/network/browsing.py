@@ -35,11 +35,11 @@ async def multicast_fault(interfaces: tuple[str, ...]) -> str:
         return error.text
 
 
-async def announced_nodes(interfaces: Sequence[str], cluster_id: bytes, seconds: float) -> list[tuple[str, ...]]:
-    """Browse for ``seconds``, and return every HOST:PORT of each node. Raises MulticastUnavailable, InterfaceError."""
+async def announced_nodes(interfaces: Sequence[str], cluster: bytes, scope: trio.CancelScope) -> list[tuple[str, ...]]:
+    """Browse until ``scope`` ends, and return each node's HOST:PORTs. Raises MulticastUnavailable, InterfaceError."""
     found: dict[str, tuple[str, ...]] = {}
-    async with open_multicast(choose_interfaces(interfaces)) as multicast, browse(multicast, cluster_id) as events:
-        with trio.move_on_after(seconds):
+    async with open_multicast(choose_interfaces(interfaces)) as multicast, browse(multicast, cluster) as events:
+        with scope:
             async for event in events:
                 match event:
                     case Found(peer):

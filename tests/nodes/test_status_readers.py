@@ -124,7 +124,7 @@ async def check_network_readers(document, certified):
     async def at_address(*arguments, **options):
         return attributed(document, SENDER, certified)
 
-    async def nobody():
+    async def nobody(browsing):
         return []
 
     link = SimpleNamespace(up=True, peer_id=SENDER, certified=certified, ask_status=over_link)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from typing import TextIO
+from typing import TYPE_CHECKING, TextIO
 
-from dsdproto.roles.client import Waiting
+if TYPE_CHECKING:
+    from dsdproto.roles.client import Waiting
 
 CLEAR = "\r\x1b[K"
 

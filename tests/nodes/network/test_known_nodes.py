@@ -20,12 +20,13 @@ import pytest
 import trio
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from dsdproto.identity import JoinToken, node_id_text
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Addresses, Neighbour, PeerReport
 from reference_nodes.addresses import peer_address
-from reference_nodes.cli import status_command
+from reference_nodes.cli import known_nodes, status_command
 from reference_nodes.cli.diagnose import Severity, diagnose
 from reference_nodes.cli.known_nodes import probe_addresses
 from reference_nodes.cli.up_tokens import issue_join_tokens
@@ -139,6 +140,29 @@ async def test_commands_use_saved_addresses(
         assert [each.code for each in about_peers[-2:]] == ["peers-by-address", "peer-reachable"]
         assert {each.severity for each in about_peers} == {Severity.OK, Severity.INFO}
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@pytest.mark.parametrize(
+    ("more", "browse_s"),
+    [({}, known_nodes.MIN_BROWSE_S), ({"dialing": [{"peer": "b:1"}]}, 2), ({"links": [{"node": "b"}]}, 2)],
+    ids=["complete", "dialing", "silent-peer"],
+)
+def test_browsing_ends_early_only_if_no_peer_is_missing(more, browse_s, monkeypatch):
+    async def ask_status(address, identity, seconds):
+        return {"node": "a", **more}
+
+    async def announced(browsing):
+        with browsing:
+            await trio.sleep_forever()
+        return [{"node": "c", "asked_at": "c:1"}]
+
+    async def main():
+        found = await known_nodes.with_known(None, announced, 2)
+        return [each["node"] for each in found], trio.current_time()
+
+    monkeypatch.setattr(known_nodes, "ask_status", ask_status)
+    monkeypatch.setattr(known_nodes, "local_addresses_and_interfaces", lambda identity: (["a:1"], ()))
+    assert trio.run(main, clock=MockClock(autojump_threshold=0)) == (["a", "c"], pytest.approx(browse_s))
 
 
 def test_released_address_file_loads_and_is_kept(tmp_path: Path) -> None:
