@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant("leader-too-many-nodes", "asks for more nodes than the verifier takes", "V-5", "leader", ("leader/max-nodes",),
            (Patch(ROUNDS, "best_subtree(seat.max_nodes, max_depth=room)", "best_subtree(255, max_depth=room)"),)),
     Mutant("leader-trees-always", "sends trees to a verifier without TREES", "C-10", "leader", ("leader/chains-for-the-old",),
-           (Patch(ROUNDS, Unchecked(within="plan_round", about="trees")),
+           (Patch(ROUNDS, Unchecked(within="candidates", about="trees")),
             Patch("dsdproto.connection", "            if routine:\n                self._judge_features(message)\n",
                   "            if routine:\n                pass\n"),
             Patch("dsdproto.connection", "        self._judge_features(message)\n\n    def",
@@ -123,7 +123,7 @@ MUTANTS = (
                   "                        session.orphan_since = None\n"
                   "                        workers.orphaned(self, session, now)\n"),)),
     Mutant("leader-endless-blocks", "proposes blocks without end while nobody votes", "Q-36", "leader", ("leader/quorum-ahead-of-votes",),
-           (Patch(LEADER, Unchecked(within="_next_round", about="config")),), VOTES),
+           (Patch(LEADER, Unchecked(within="_ready_verifier", about="config")),), VOTES),
     # ---------------------------------------------------------------- voter
     Mutant("voter-votes-twice", "votes for two blocks at one height of a view", "Q-23", "voter", ("voter/prepare-same-height",),
            (Patch(LEDGER, Unchecked("Q-23")),), LEADS),
