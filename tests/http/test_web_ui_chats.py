@@ -542,3 +542,12 @@ def test_the_version_arrows_keep_the_focus(tab):
     tab.browser.press("Enter")
     tab.shows(".answer .actions span", ["‹2 of 2›"])
     assert tab.js("document.activeElement.ariaLabel") == "Next version"
+
+
+@slow
+def test_usage_lists_the_requests(tab):
+    tab.ask("one")
+    tab.ask("two")
+    tab.until("/2 requests, \\d+ prompt tokens/.test(document.getElementById('usage').textContent)")
+    assert f"{2 * NUM_TOKENS} generated tokens" in tab.js("document.getElementById('usage').textContent")
+    assert not tab.js("document.getElementById('usage-part').hidden")
