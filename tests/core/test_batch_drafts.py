@@ -27,7 +27,7 @@ def pass_seconds(device, rows):
     return hypot(device[0], device[1] * rows)
 
 
-def serve(device, users, drafts):
+def serve(device, users, drafts, on_pass=lambda sessions: None):
     """Return the simulated seconds of two bursts after one warm-up request, and the sessions of each draft step."""
     cluster, steps, prefilled = Cluster(), [], set()
     if users > 8:  # Checking the invariants after each event takes quadratic time.
@@ -42,6 +42,7 @@ def serve(device, users, drafts):
     machine.roles = {Role.LEADER: leader, **roles}
 
     def verify_seconds(work):
+        on_pass(len(work.score))
         rows = sum(1 + len(item.tokens) for item in work.score)
         for item in (*work.score, *filter(None, [work.prefill])):
             rows += 0 if item.session in prefilled else len(item.prefix) - 1
@@ -81,6 +82,13 @@ def test_a_local_drafter_is_never_slower_for_a_batch(device, users, speedup):
 def test_one_draft_step_serves_the_whole_batch():
     _, steps = serve(GPU, 8, drafts=True)
     assert sum(steps) / len(steps) > 4
+
+
+def test_a_batch_is_verified_in_one_pass():
+    with_drafter, without = [], []
+    serve(CPU, 16, drafts=True, on_pass=with_drafter.append)
+    serve(CPU, 16, drafts=False, on_pass=without.append)
+    assert with_drafter.count(16) >= without.count(16) - 4 > 80
 
 
 reaches = st.lists(st.floats(0.01, 1.0), max_size=3).map(lambda chances: list(accumulate(chances, mul)))
