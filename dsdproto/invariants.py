@@ -81,7 +81,7 @@ def check_drafter(drafter: Drafter) -> None:
     """Within credit, node numbers are unique, every node names the prefix that leads to it."""
     for session in drafter.sessions.values():
         tree = session.tree
-        _must(len(tree.nodes) <= max(session.credit, 0) or session.credit == 0, "more live nodes than credit")
+        _must(len(tree.nodes) <= max(session.credit, session.earlier_credit), "more live nodes than credit")
         seen: set[int] = set()
         for node in tree.nodes:
             _must(node.live, f"node {node.number} is in the tree, but not live")

@@ -241,7 +241,7 @@ NUMBER = "number = len(session.entries) + 1"
 SET_ORIGINS = "session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)"
 FIND_UNANNOUNCED = "fresh = sorted(set(origins) - session.announced - {0})"
 ATTACHING = "                workers.attach_drafters(self, session)"
-SEND_VERIFY = "        self.out.append(Send(*seat.key, ask(session, seat, drafts, now, guesses)))"
+SEND_VERIFY = "            self.out.append(Send(*seat.key, ask(session, seat, drafts, now, guesses)))"
 STOP_TOKEN_CHECK = "if stop and any(token in stop for token in (*before, *tokens[:-1])):"
 TOKEN_RANGE_CHECK = "if max(block.tokens) >= self.contract.vocabulary_size:"
 OPENED_AT = "if message.position != self.chain.position:"
@@ -427,7 +427,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("leader-context-before-stop", "sends CONTEXT_FULL in END where the last token is a stop token", "S-9", "leader/finish-first-reason",
             _before(ROUNDS, "    return Outcome(", "if finish == 0 and session.chain.position == seat.max_context and len(session.committed) < session.contract.max_tokens: finish = Finish.CONTEXT_FULL")),
     _mutant("leader-stop-token-of-the-prompt", "ends a stream whose prompt ends with a stop token", "S-9", "leader/finish-first-reason",
-            _before(MACHINE, "        verifier = self.links[seat.key[0]]", "if session.chain.last in session.contract.stop_tokens: return ending.end(self, session, Finish.STOP_TOKEN)")),
+            _before(MACHINE, "        if _batches.join(self, session):", "if session.chain.last in session.contract.stop_tokens: return ending.end(self, session, Finish.STOP_TOKEN)")),
     _mutant("leader-ends-at-token-zero", "ends a stream at the model's token for the end of a text, which is no stop token", "S-9", "leader/no-stop-token",
             _before(ROUNDS, "    return Outcome(", "if tokens[-1] == 0: finish = Finish.STOP_TOKEN")),
     _mutant("leader-context-of-the-first", "keeps the `max_context` of a session's first verifier", "S-9", "leader/context-of-the-successor",

@@ -16,6 +16,7 @@ PREFIX_REUSE, CACHE, TASK_SELECTION = (
     f"dsdproto.roles.verifier.{name}" for name in ("_prefix_cache.memory", "_prefix_cache.entries", "_task_selection")
 )
 TIERS = "dsdproto.roles.verifier._prefix_cache.tiers"
+DRAFTS = "dsdproto.roles.leader._draft_selection"
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
 SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
@@ -47,7 +48,7 @@ def _first_verifier_limit(bound: str) -> str:
     return f"_FIRST.setdefault(session.id, {bound})"
 
 
-DEFINE_FIRST_LIMITS = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
+DEFINE_FIRST_LIMITS = Patch(DRAFTS, "COMPARISON_RATIO = 0.8\n", "COMPARISON_RATIO = 0.8\n_FIRST = {}\n")
 SLOW_MODEL = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
     Patch(
@@ -99,7 +100,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("asks-at-progress", "sends another VERIFY when PROGRESS comes", "V-3", "leader/verifier-takes-its-time", LEADER,
            "            case Progress():\n", "            case Progress():\n                session.in_flight = None\n                self.mark_due(session)\n"),
     mutant("asks-again-in-time", "sends VERIFY again after half a second", "V-3", "leader/verifier-takes-its-time", LEADER,
-           "CancelTimer((\"drafts\", session.id))", "SetTimer((\"drafts\", session.id), now + 0.5)", Patch(LEADER, "            session.waited = True\n", "            session.waited, session.in_flight = True, None\n")),
+           "CancelTimer((\"drafts\", session.id))", "SetTimer((\"drafts\", session.id), now + 0.5)", Patch(LEADER, "            session.give_up_drafts()\n", "            session.waited, session.in_flight = True, None\n")),
     # V-3.2
     mutant("second-is-unexpected", "sends MESSAGE_UNEXPECTED to a second VERIFY", "V-3", "verifier/verify-while-waiting", REQUESTS,
            "    if session.pending is not None or session.in_job:\n        raise PeerError(ErrorCode.OVERLOADED, \"V-3\", ", "    if verify.round == session.round:\n        raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, \"V-3\", scope=Scope.SESSION, text="),
@@ -122,10 +123,10 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("gives-up-on-a-prefix", "ends the session when a verifier does not know its prefix", "V-4", "leader/prefix-unknown", LEADER, "Error(code=ErrorCode.GRAMMAR_INVALID)", "Error(code=ErrorCode.GRAMMAR_INVALID | ErrorCode.PREFIX_UNKNOWN)"),
     mutant("never-there-again", "does not assign the session to the only verifier after PREFIX_UNKNOWN", "V-4", "leader/prefix-unknown-alone", "dsdproto.roles.leader._followers", Unchecked(within="failed", about="PREFIX_UNKNOWN")),
     # V-5.1: the leader sends only valid draft trees within the verifier's limits
-    mutant("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "best_subtree(seat.max_nodes,", f"best_subtree({_first_verifier_limit('seat.max_nodes')},", DEFINE_FIRST_LIMITS),
-    mutant("nodes-where-none-are", "treats max_nodes 0 as unlimited", "V-5", "leader/max-nodes", ROUNDS, "best_subtree(seat.max_nodes,", "best_subtree(seat.max_nodes or 255,"),
-    mutant("asks-beyond-the-context", "asks about paths that reach beyond max_context", "V-5", "leader/bounds-of-the-verifier", ROUNDS, "seat.max_context) - session.chain.position", "1 << 30) - session.chain.position"),
-    mutant("first-max-context", "keeps max_context of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "seat.max_context) - session.chain.position", f"{_first_verifier_limit('seat.max_context')}) - session.chain.position", DEFINE_FIRST_LIMITS),
+    mutant("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", DRAFTS, "best_subtree(seat.max_nodes,", f"best_subtree({_first_verifier_limit('seat.max_nodes')},", DEFINE_FIRST_LIMITS),
+    mutant("nodes-where-none-are", "treats max_nodes 0 as unlimited", "V-5", "leader/max-nodes", DRAFTS, "best_subtree(seat.max_nodes,", "best_subtree(seat.max_nodes or 255,"),
+    mutant("asks-beyond-the-context", "asks about paths that reach beyond max_context", "V-5", "leader/bounds-of-the-verifier", DRAFTS, "seat.max_context) - session.chain.position", "1 << 30) - session.chain.position"),
+    mutant("first-max-context", "keeps max_context of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", DRAFTS, "seat.max_context) - session.chain.position", f"{_first_verifier_limit('seat.max_context')}) - session.chain.position", DEFINE_FIRST_LIMITS),
     mutant("asks-a-token-twice", "asks twice about a token that two drafters proposed", "V-5", "leader/bounds-of-the-verifier", ROUNDS,
            "    seat.round += 1\n", "    seat.round += 1\n    if 0 < len(subtree.nodes) < seat.max_nodes and len(session.trie.node(subtree.nodes[0]).sources) > 1:\n"
            "        subtree = Subtree(subtree.position, subtree.digest, *((*part, part[0]) for part in (subtree.tokens, subtree.parents, subtree.nodes)))\n"),
@@ -140,7 +141,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("size-for-depth", "checks the size of a tree against max_context, not its depth", "V-5", "verifier/trees-at-the-context", CHECKS, DEPTH, "len(verify.tokens)"),
     mutant("spares-the-last-position", "refuses a path that ends at max_context", "V-5", "verifier/trees-at-the-context", CHECKS, "depth > max_context", "depth >= max_context"),
     # V-5.3
-    mutant("first-features", "sends trees to a later verifier without TREES, as the first one had them", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "if not trees:", f"if not {_first_verifier_limit('trees')}:", DEFINE_FIRST_LIMITS,
+    mutant("first-features", "sends trees to a later verifier without TREES, as the first one had them", "V-5", "leader/bounds-of-a-later-verifier", DRAFTS, "if not trees:", f"if not {_first_verifier_limit('trees')}:", DEFINE_FIRST_LIMITS,
            Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
     mutant("parents-of-a-chain", "sends `parents` with its chains to a verifier without TREES", "V-5", "leader/chains-for-the-old", ROUNDS, "parents_field(subtree.parents)", "bytes(subtree.parents) or None",
            Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),

@@ -10,6 +10,7 @@ LEADER = "dsdproto.roles.leader.machine"
 OPENING = "dsdproto.roles.leader.opening"
 ENDING = "dsdproto.roles.leader.ending"
 ROUNDS = "dsdproto.roles.leader.rounds"
+SELECTION = "dsdproto.roles.leader._draft_selection"
 COMMIT = "dsdproto.roles.leader.commit"
 WORKERS = "dsdproto.roles.leader.workers"
 VERDICTS = "dsdproto.roles.verdict_check"
@@ -48,9 +49,9 @@ MUTANTS = (
     Mutant("leader-endless-drafters", "takes useless proposals without end", "D-19", "leader", ("leader/drafter-useless-flood",),
            (Patch(ROUNDS, Unchecked("D-19")),)),
     Mutant("leader-too-many-nodes", "asks for more nodes than the verifier takes", "V-5", "leader", ("leader/max-nodes",),
-           (Patch(ROUNDS, "best_subtree(seat.max_nodes, max_depth=room)", "best_subtree(255, max_depth=room)"),)),
+           (Patch(SELECTION, "best_subtree(seat.max_nodes, max_depth=room)", "best_subtree(255, max_depth=room)"),)),
     Mutant("leader-trees-always", "sends trees to a verifier without TREES", "C-10", "leader", ("leader/chains-for-the-old",),
-           (Patch(ROUNDS, Unchecked(within="candidates", about="trees")),
+           (Patch(SELECTION, Unchecked(within="candidates", about="trees")),
             Patch("dsdproto.connection", "            if routine:\n                self._judge_features(message)\n",
                   "            if routine:\n                pass\n"),
             Patch("dsdproto.connection", "        self._judge_features(message)\n\n    def",

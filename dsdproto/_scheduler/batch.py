@@ -1,4 +1,4 @@
-"""Choose the draft steps and the verified drafts of all sessions that share a forward pass.
+"""Choose the draft steps of all sessions that share a forward pass.
 
 All drafts compete for rows by their chance of acceptance. Throughout, ``rounds[k]`` is the duration of a round that
 verifies ``k`` drafts in all, beside each session's own row.
@@ -9,23 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from dsdproto._scheduler import tuning
-
-
-def draft_counts(reaches: Sequence[Sequence[float]], rounds: Sequence[float], rate: float = 0.0) -> list[int]:
-    """Return how many of its drafts each session verifies, for the most tokens per second.
-
-    :param reaches: for each session, the probabilities that its drafts are accepted, in descending order.
-    :param rate: the tokens per second that later rounds give, at which the time of more rows is valued. 0: unknown.
-    """
-    ranked = sorted([(-reach, index) for index, own in enumerate(reaches) for reach in own])
-    tokens = [float(len(reaches))]
-    for negative, _ in ranked[: len(rounds) - 1]:
-        tokens.append(tokens[-1] - negative)
-    best = max(range(len(tokens)), key=lambda k: tokens[k] - rate * rounds[k] if rate else tokens[k] / rounds[k])
-    counts = [0] * len(reaches)
-    for _, index in ranked[:best]:
-        counts[index] += 1
-    return counts
 
 
 def round_value(rounds: Sequence[float], reach: Sequence[float], rate: float) -> float:

@@ -119,14 +119,20 @@ class DraftPlanner(VerifierEstimate):
         return option.costs.prefill_seconds(self.forward.single_row, option.unread)
 
     def decide(
-        self, options: Sequence[Option], tokens: int, sessions: int = 1, explore: bool = True, head: float = 1.0
+        self,
+        options: Sequence[Option],
+        tokens: int,
+        sessions: int = 1,
+        explore: bool = True,
+        head: float = 1.0,
+        max_drafts: int = tuning.MAX_DEPTH,
     ) -> Decision:
         """Return the fastest mode for the next ``tokens`` tokens, or a trial that the budget affords.
 
-        :param sessions: number of sessions that share the verifier's forward passes.
+        :param sessions: number of sessions that share a forward pass, which has rows for ``max_drafts`` of each.
         :param head: expected speedup from the target's draft head alone, which an option has to beat.
         """
-        rounds = self.rounds(sessions=sessions)
+        rounds = self.rounds(max_drafts, sessions)
 
         def score(option: Option | None, sigmas: float) -> float:
             if option is None:
@@ -165,11 +171,7 @@ class DraftPlanner(VerifierEstimate):
         for option, expected in scores if explore else ():
             if option is None or option.mode is self.mode:
                 continue
-            loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
-            if option.mode is Mode.REMOTE and best is not None and not _is_near(option, rounds):
-                # The trial pauses the node's own drafter, and may end before any draft has arrived.
-                loss += (tuning.TRIAL_ROUNDS + option.costs.rtt / rounds[0]) * (1.0 - 1.0 / speedup)
-            loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
+            loss = self._trial_loss(option, expected, rounds, speedup, pauses_drafter=best is not None)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.
             if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * score_to_beat:
                 self.budget.spend(loss)
@@ -177,6 +179,16 @@ class DraftPlanner(VerifierEstimate):
         if best is not None and best.mode is Mode.TURNS:  # Draft lengths follow from this, so it has no optimism.
             speedup = max(self.net_speedup(best, rounds, tokens, sessions=sessions), 1.0)
         return Decision(self.mode, speedup)
+
+    def _trial_loss(
+        self, option: Option, expected: float, rounds: Sequence[float], speedup: float, pauses_drafter: bool
+    ) -> float:
+        """Return the forward passes that a trial loses, if it has the ``expected`` speedup instead of ``speedup``."""
+        loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
+        if option.mode is Mode.REMOTE and pauses_drafter and not _is_near(option, rounds):
+            # The trial pauses the node's own drafter, and may end before any draft has arrived.
+            loss += (tuning.TRIAL_ROUNDS + option.costs.rtt / rounds[0]) * (1.0 - 1.0 / speedup)
+        return max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
 
     def _baseline_due(self, speedup: float) -> bool:
         forward = self.forward
@@ -208,7 +220,7 @@ def _margin(mode: Mode, sessions: int) -> float:
     """Return the factor by which a mode's expected speedup is discounted in a comparison."""
     if mode is Mode.CONCURRENT:
         return tuning.CONCURRENT_MARGIN
-    return tuning.BATCH_MARGIN if mode is Mode.TURNS and sessions > 1 else 1.0
+    return tuning.BATCH_MARGIN if sessions > 1 else 1.0
 
 
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:

@@ -41,7 +41,7 @@ MIN_SLOW_RTT_S = 0.05  # seconds; nobody notices a shorter round trip
 # 0.95 of the best fixed setting.
 MIN_PASS_S = 0.003  # seconds; faster targets are not planned for, because message latency is just as long
 HORIZON_TOKENS = 256  # tokens over which a drafter's prefill has to pay off
-BATCH_MARGIN = 1.1  # mean speedup that a batch requires of local drafts, since its unluckiest session gains less
+BATCH_MARGIN = 1.15  # mean speedup that a batch requires of drafts, since its unluckiest session gains less
 SWITCH_MARGIN = 1.02  # speedup required to change the drafting mode
 CONCURRENT_MARGIN = 1.1  # speedup required to run drafter and target concurrently, which keeps more cores busy
 NEAR_MARGIN = 1.05  # speedup required to draft on the target's cores instead of on a nearby machine
@@ -116,6 +116,7 @@ MAX_ROUNDS_BEHIND = 32  # rounds for which the target may be planned to decode a
 MIGRATION_TIMEOUT_S = 30.0  # seconds after which a migration is canceled, so that another session can move
 STEP_TIMEOUT_FACTOR = 8.0  # factor over its expected time at which a draft step times out (clause L-6)
 MIN_STEP_TIMEOUT_S = 1.0  # lower bound of that timeout, in seconds
+BATCH_MAX_RTT = 0.25  # passes per round trip to a verifier up to which its sessions are kept in step
 BATCH_TIMEOUT_S = 0.5  # seconds after a session's VERIFY for which its batch waits for the verdict
 BATCH_TIMEOUT_ROUNDS = 2.0  # the same in its rounds, if that is longer
 REPLAY_TIMEOUT_S = 10.0  # seconds per step when a finished response is replayed to re-measure a paused drafter

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from math import inf, prod
+from math import hypot, inf, prod, sqrt
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Duration, Ratio
@@ -55,11 +55,13 @@ class VerifierEstimate:
     def batch_rounds(self, sessions: int, max_drafts: int) -> list[float]:
         """Return the durations of a round of ``sessions`` with 0 to ``max_drafts`` drafts in all.
 
-        A steady batch sees few different sizes, so its curve is optimistic. Rows cannot be faster than in a prefill.
+        A steady batch sees few different sizes, so its curve is optimistic. What its own rows add to the time of
+        streaming the weights is a lower bound for more rows.
         """
         curve = self.forward.curve(sessions + max_drafts)[sessions - 1 :]
-        row_s = min(self.position_s, curve[0] / sessions) if self.knows_prefill else 0.0
-        return [max(seconds, rows * row_s) + self.overhead for rows, seconds in enumerate(curve, sessions)]
+        weights_s = min(self.forward.single_row, curve[0])
+        row_s = sqrt(curve[0] ** 2 - weights_s**2) / sessions
+        return [max(each, hypot(weights_s, rows * row_s)) + self.overhead for rows, each in enumerate(curve, sessions)]
 
     def observe_round(
         self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()

@@ -8,26 +8,28 @@ acceptance a (Leviathan et al. 2023, section 3) is the special case p_i = a**i.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 
 LEFT = 0.5
 """What a proposal is worth a round later, if it foresaw that round: its beginning is used up. Found by simulation."""
 
 
-def best_count(reach: Sequence[float], seconds: Sequence[float], overhead: float = 0.0) -> int:
-    """Number of nodes, best first, that maximises expected tokens per second.
+def best_count(
+    reach: Sequence[float], seconds: Sequence[float], overhead: float = 0.0, sessions: int = 1, rate: float = 0.0
+) -> int:
+    """Return the number of nodes, best first, that maximizes expected tokens per second.
 
     :param reach: probability of each node to be accepted, in the order in which nodes would be taken.
-    :param seconds: predicted duration of a forward by number of rows, up to 1 + len(reach).
-    :param overhead: seconds of a round besides the forward (network, queue).
+    :param seconds: predicted duration of a forward pass by number of rows, up to ``sessions + len(reach)``.
+    :param overhead: seconds of a round besides the forward pass (network, queue).
+    :param sessions: number of sessions in the pass. Each has one row of its own, which yields one token.
+    :param rate: the tokens per second that later rounds give, at which the time of more rows is valued. 0: unknown.
     """
-    best, best_rate = 0, 1.0 / (seconds[1] + overhead)
-    gain = 1.0
-    for n, p in enumerate(reach, start=1):
-        gain += p
-        rate = gain / (seconds[1 + n] + overhead)
-        if rate > best_rate:
-            best, best_rate = n, rate
-    return best
+    values = [
+        tokens - rate * each if rate else tokens / (each + overhead)
+        for tokens, each in zip(accumulate(reach, initial=float(sessions)), seconds[sessions:])
+    ]
+    return values.index(max(values))
 
 
 def worth_waiting(gain_now: float, gain_later: float, wait: float, round_time: float, survives: float = 0.0) -> bool:

@@ -37,7 +37,7 @@ class Arrival:
     patience: float
     """after which it is not to be expected any more"""
     tokens: float
-    """accepted nodes that it usually brings"""
+    """accepted nodes that it usually brings, per session"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Outlook:
     reach: Sequence[float]
     """probability of each node at hand to be accepted, in the order in which they would be taken"""
     seconds: Sequence[float]
-    """predicted duration of a forward by number of rows, up to 1 + len(reach)"""
+    """predicted duration of a forward by number of rows, up to sessions + len(reach)"""
     overhead: float
     """seconds of a round besides the forward, smoothed"""
     price: float
@@ -65,6 +65,10 @@ class Outlook:
     """verdicts so far"""
     waited: bool
     """waiting was in vain in this round"""
+    sessions: int = 1
+    """number of sessions whose nodes compete for the rows of this pass. Only :class:`Adaptive` sees more than one"""
+    rate: float = 0.0
+    """their usual tokens per second; 0: unknown"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,10 +122,11 @@ class Adaptive:
 
     def choose(self, outlook: Outlook) -> Choice:
         priced = [seconds + outlook.price * rows for rows, seconds in enumerate(outlook.seconds)]
-        count = best_count(outlook.reach, priced, outlook.overhead)
+        count = best_count(outlook.reach, priced, outlook.overhead, outlook.sessions, outlook.rate)
         if not outlook.rounds or outlook.waited or outlook.crowd > CROWDED:
             return Choice(count)
-        gain, duration = sum(outlook.reach[:count]), outlook.seconds[1 + count] + outlook.overhead
+        gain = sum(outlook.reach[:count]) / outlook.sessions
+        duration = outlook.seconds[outlook.sessions + count] + outlook.overhead
         waits = [
             max(each.patience, GRACE * duration - outlook.elapsed)
             for each in outlook.arrivals

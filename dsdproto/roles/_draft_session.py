@@ -40,6 +40,8 @@ class DraftSession:
     """sampling parameters that the target applies"""
     idle_since: float | None = None
     """time at which its credit ran out"""
+    earlier_credit: int = 0
+    """the highest credit before the current one. Nodes outlive a lower credit (clause D-6)"""
     turn: int | None = None
     """maximum draft nodes to expand in the next step, if a leader in this process schedules the steps; else None"""
     alarm: float | None = None

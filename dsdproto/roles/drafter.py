@@ -100,7 +100,7 @@ class DrafterConfig:
     max_sessions: int = 32
     positions: int | None = None
     """that the model's cache holds, of all sessions together; None: no limit"""
-    sessions_per_job: int = 8
+    sessions_per_job: int = 64
     expansions: int = 2
     """nodes of one session that one forward expands, where that many are worth it"""
     width: int = 3
@@ -337,6 +337,7 @@ class Drafter(Speaker):
             self._reroot(session, node)
             session.flush.advanced(now)
         if advance.credit is not None:
+            session.earlier_credit = max(session.credit, session.earlier_credit)
             session.credit = advance.credit
             session.idle_since = None if advance.credit else session.idle_since or now
         if advance.window is not None:

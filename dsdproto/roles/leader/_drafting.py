@@ -21,6 +21,7 @@ from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
 from dsdproto.policy.windows import Adaptive
 from dsdproto.registry import Role
 from dsdproto.roles.leader import _draft_head
+from dsdproto.roles.leader._draft_selection import best_tree, max_depth
 from dsdproto.roles.leader._scheduling import may_assist, uncached
 from dsdproto.roles.leader.session import DrafterHandle, Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
@@ -178,7 +179,7 @@ def after_round(leader: LeaderState, session: Session) -> None:
 def plan(leader: LeaderState, session: Session) -> None:
     """Decide where the session's drafts come from."""
     state, planner = session.drafting, planner_of(leader, session)
-    state.decision, state.trial_rounds = None, 0.0
+    state.decision, state.trial_rounds, state.budget = None, 0.0, None
     if not leader.config.never_slower or session.verifier is None or planner.forward.single_row < tuning.MIN_PASS_S:
         return
     verifier = leader.links.get(session.verifier.key[0])  # Its link may be going down.
@@ -192,7 +193,11 @@ def plan(leader: LeaderState, session: Session) -> None:
         if verifier and verifier.heads:
             model = session.model or session.contract.model or verifier.default_target
             head = _draft_head.speedup(verifier, model, planner.rounds(sessions=state.sessions))
-        state.decision = planner.decide(options, horizon, state.sessions, explore, head)
+        state.decision = planner.decide(
+            options, horizon, state.sessions, explore, head, max_depth(session, state.sessions)
+        )
+        if state.sessions > 1 and state.mode is Mode.REMOTE:
+            state.budget = max([best_tree(session, each, state.sessions).depth for each in _remote(session)], default=0)
         # The local drafter runs between forward passes while the remote ones are prefilling, or silent.
         waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _useful_remote(session))
         turns = [each for each in options if waiting and each.mode is Mode.TURNS]
@@ -220,11 +225,6 @@ def _useful_remote(session: Session) -> list[DrafterHandle]:
     return [each for each in _remote(session) if not each.pairing.redundant] or _remote(session)
 
 
-def all_paused(leader: LeaderState, session: Session) -> bool:
-    """Return whether all draft models of the session are paused."""
-    return session.drafting.mode is Mode.NONE
-
-
 def takes_turns(session: Session, drafter: DrafterHandle) -> bool:
     """Return whether this drafter runs only when scheduled between forward passes. A paused one is never scheduled."""
     own = drafter.key[0] == LOCAL_LINK and _contender(session, drafter) is Contender.COLOCATED
@@ -245,6 +245,9 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
         # Drafting would take the cores that compute the target's prefill.
         assert session.verifier is not None
         credit = min(credit, int(uncached(leader, session, session.verifier.key[0]) <= tuning.SHORT_PREFILL))
+    if (budget := session.drafting.budget) is not None:
+        # Enough for this round and the next, which the drafter prepares during the pass. Each adds a target token.
+        credit, window = min(credit, 2 * (budget + 1)), min(window, budget + 1)
     others = _remote(session) if drafter.pairing.redundant else []
     spare = any(not each.pairing.redundant and each.lag.keeps_up for each in others)
     return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window

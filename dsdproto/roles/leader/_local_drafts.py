@@ -17,8 +17,8 @@ from dsdproto.effects import Tell
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn
+from dsdproto.roles.leader._draft_selection import batch_rounds, reach_of
 from dsdproto.roles.leader._drafting import takes_turns
-from dsdproto.roles.leader.rounds import reach_of
 from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterHandle, Session, Step
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import DrafterEntry
@@ -67,18 +67,6 @@ def start_step(leader: LeaderState, sessions: list[Session], now: float) -> Sess
         drafter.step = Step(now, deadline, drafter.sent, len(chosen) if is_last and is_quiet else 0)
         leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes[session.id], is_last)))
     return chosen[-1][0]
-
-
-def batch_rounds(sessions: list[Session], max_drafts: int) -> tuple[list[float], float]:
-    """Return the durations of these sessions' round with 0, 1, ... drafts in all, and their usual tokens per second."""
-    state, verifier, count = sessions[0].drafting, sessions[0].verifier, len(sessions)
-    assert state.planner is not None and verifier is not None
-    if count == 1:  # Any others in its pass are assumed to take as many drafts.
-        rounds = state.planner.rounds(min(max_drafts, verifier.max_nodes), state.sessions)
-    else:  # More rows than the largest tree has would need a second pass.
-        rounds = state.planner.batch_rounds(count, max(min(max_drafts, verifier.max_nodes + 1 - count), 0))
-    speedups = [each.drafting.decision.speedup if each.drafting.decision else 1.0 for each in sessions]
-    return rounds, sum(speedups) / rounds[0]
 
 
 def _nodes_worth_expanding(sessions: list[Session], drafters: dict[bytes, DrafterHandle]) -> dict[bytes, int]:

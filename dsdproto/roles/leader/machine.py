@@ -65,11 +65,11 @@ from dsdproto.roles.leader import (
     waiting,
     workers,
 )
+from dsdproto.roles.leader._draft_selection import select_drafts
 from dsdproto.roles.leader.links import Peer
-from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, plan_round, record_of, take_proposal, take_verdict
+from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, record_of, take_proposal, take_verdict
 from dsdproto.roles.leader.session import DrafterHandle, InFlight, Session, TakeOver, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
-from dsdproto.trie import Subtree
 from dsdproto.wire.messages import (
     Assigned,
     Attached,
@@ -228,10 +228,7 @@ class Leader(LeaderState):
         if session is None:
             return
         if kind == "drafts":
-            for drafter in session.drafters.values():
-                if drafter.lag.since is not None:
-                    drafter.lag.gave_up()
-            session.waited = True
+            session.give_up_drafts()
             self.mark_due(session)
         elif kind == "commit":
             commit.tick(self, session, now)
@@ -392,26 +389,34 @@ class Leader(LeaderState):
     def _next_batches(self, now: float) -> None:
         """Start the next draft step or round of each batch that waits for nothing else."""
         for key, batch in list(self.batches.items()):
-            if not _batches.is_waiting(self, batch, now):
-                seats = {each.id: self._ready_verifier(each) for each in batch.ready.values()}
-                batch.ready = {x: batch.ready[x] for x, seat in seats.items() if seat and seat.key[0] == key[0]}
-                if deadline := _batches.wait_until(self, key[0], batch, now) if batch.ready else None:
-                    self.out.append(SetTimer((_BATCH, key), deadline))
-                    continue
+            if _batches.is_waiting(self, batch, now):
+                continue
+            _batches.give_up(batch, now)
+            seats = {each.id: self._ready_verifier(each) for each in batch.ready.values()}
+            batch.ready = {x: batch.ready[x] for x, seat in seats.items() if seat and seat.key[0] == key[0]}
+            deadline = _batches.wait_until(self, key[0], batch, now) if batch.ready else None
+            if deadline is None and batch.ready and (wait := self._verify(list(batch.ready.values()), now)):
+                _batches.wait_for_drafts(batch, now, wait)
+                deadline = batch.drafts_due
+            if deadline is None:
                 del self.batches[key]
-                self.out.append(CancelTimer((_BATCH, key)))
-                sessions = list(batch.ready.values())
-                for session, drafts in zip(sessions, _batches.choose_drafts(self, key[0], sessions)):
-                    self._verify(session, drafts, now)
+            self.out.append(CancelTimer((_BATCH, key)) if deadline is None else SetTimer((_BATCH, key), deadline))
 
-    def _verify(self, session: Session, drafts: Subtree, now: float) -> None:
-        seat = session.verifier
-        assert seat is not None
-        self.out.append(CancelTimer(("drafts", session.id)))
-        _failover.catch_up(self, session, seat)
-        planner = _drafting.planner_of(self, session)
-        guesses = _draft_head.drafts_to_request(self.links[seat.key[0]], session, seat, planner)
-        self.out.append(Send(*seat.key, ask(session, seat, drafts, now, guesses)))
+    def _verify(self, sessions: list[Session], now: float) -> float | None:
+        """Send VERIFY for the sessions of one pass, or return the seconds for which they wait for more drafts."""
+        first = sessions[0]
+        assert first.verifier is not None
+        verifier, planner = self.links[first.verifier.key[0]], _drafting.planner_of(self, first)
+        cost = verifier.cost_of(first.model, planner.cost if self.config.never_slower else None)
+        selection = select_drafts(sessions, cost, verifier.has(Feature.TREES), now, len(verifier.served) > 1)
+        for session, drafts in zip(sessions, selection.drafts if selection.wait is None else ()):
+            seat = session.verifier
+            assert seat is not None
+            self.out.append(CancelTimer(("drafts", session.id)))
+            _failover.catch_up(self, session, seat)
+            guesses = _draft_head.drafts_to_request(verifier, session, seat, planner)
+            self.out.append(Send(*seat.key, ask(session, seat, drafts, now, guesses)))
+        return selection.wait
 
     def _next_round(self, session: Session, now: float) -> None:
         """Send the next VERIFY, if the session is ready for it."""
@@ -424,21 +429,13 @@ class Leader(LeaderState):
             assert seat is not None
         if workers.move_to_longer_context(self, session, seat, now):
             return
-        verifier = self.links[seat.key[0]]
-        planner = _drafting.planner_of(self, session)
+        _drafting.planner_of(self, session)
         if _batches.join(self, session):
             return
-        cost = verifier.cost_of(session.model, planner.cost if self.config.never_slower else None)
-        shared = session.guest_seat is not None and len(verifier.served) > 1
         if (deadline := _local_drafts.take_turn(self, session, now)) is not None:
             self.out.append(SetTimer(("drafts", session.id), deadline))
-            return
-        paused = _drafting.all_paused(self, session)
-        plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, paused, shared)
-        if plan.wait_until is not None:
-            self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
-            return
-        self._verify(session, plan.subtree, now)
+        elif (wait := self._verify([session], now)) is not None:
+            self.out.append(SetTimer(("drafts", session.id), now + wait))
 
     def _verdict(self, session: Session, seat: VerifierHandle, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]

@@ -1,4 +1,4 @@
-"""One round of a session: collect proposals, choose what to verify, apply the verdict (SPEC.md, "Leader").
+"""One round of a session: collect proposals, request verification, apply the verdict (SPEC.md, "Leader").
 
 These functions update a :class:`~dsdproto.roles.leader.session.Session` and return the results. Sending messages is
 left to :mod:`dsdproto.roles.leader`.
@@ -12,14 +12,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from dsdproto._scheduler.planner import BASELINE
-from dsdproto._scheduler.speedup import plan_sequential
-from dsdproto._scheduler.tuning import MAX_DEPTH, PRIOR_SECOND
 from dsdproto.errors import PeerError
-from dsdproto.policy.acceptance import UNSCORED, probability_of
+from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
-from dsdproto.policy.windows import Arrival, AsTheyCome, Outlook, Round
+from dsdproto.policy.windows import Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
 from dsdproto.roles.leader import _draft_head, _measuring
@@ -35,8 +31,6 @@ OVERHEAD_SMOOTHING = 0.2
 """Weight of the latest round in the moving average of the time spent outside the forward pass."""
 HELP_GAIN = 0.1
 """Weight of the latest round in the moving average of a drafter's accepted tokens."""
-COMPARISON_RATIO = 0.8
-"""A drafter outpaces another if its latency ratio is below this, and its accepted token ratio is at least this."""
 MAX_ADVANCE = MAX_NODES + 1
 """Maximum tokens in one ADVANCE."""
 
@@ -88,107 +82,6 @@ def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_u
 # ---------------------------------------------------------------- requesting verification
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """The drafts to verify now, or the time until which to wait for better ones."""
-
-    subtree: Subtree
-    wait_until: float | None
-
-
-def plan_round(
-    session: Session,
-    seat: VerifierHandle,
-    cost: CostModel,
-    trees: bool,
-    now: float,
-    resting: bool = False,
-    shared: bool = False,
-) -> Plan:
-    """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
-
-    :param seat: the session's verifier.
-    :param trees: the verifier supports trees; otherwise one chain is chosen (clause V-5).
-    :param resting: the drafters are paused, so none is waited for.
-    :param shared: the verifier has other sessions. Waiting would delay their batch, so the session's guest drafter (a
-        user's own device) is not waited for.
-    """
-    if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
-        return Plan(session.trie.best_subtree(0), None)
-    subtree, reach = candidates(session, trees)
-    outlook = Outlook(
-        reach=reach,
-        seconds=cost.curve(1 + len(reach)),
-        overhead=session.overhead,
-        price=cost.price,
-        crowd=cost.crowd,
-        arrivals=[] if resting else _arrivals(session, now, shared),
-        drafters=sum(
-            [drafter.lag.missed < MAX_MISSED_ROUNDS and not drafter.rests for drafter in session.drafters.values()]
-        ),
-        room=_tokens_left(session, seat),
-        elapsed=now - session.verified_at,
-        rounds=session.rounds,
-        waited=session.waited,
-    )
-    choice = session.window.choose(outlook)
-    return Plan(first_nodes(subtree, choice.count), None if choice.wait is None else now + choice.wait)
-
-
-def candidates(session: Session, trees: bool) -> tuple[Subtree, list[float]]:
-    """Return all drafts that the session's verifier could take, best first, and their :func:`reach_of`."""
-    seat = session.verifier
-    assert seat is not None
-    room = _tokens_left(session, seat)
-    if isinstance(session.window, AsTheyCome):
-        # Verify the chain that the engine takes. A correction inside the tree would delay the verdict (clause V-19).
-        subtree = _best_chain(session.trie, min(seat.max_nodes, room, session.window.max_depth(session.id)))
-    else:
-        subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
-    if not trees:
-        subtree = likeliest_chain(subtree)
-    return subtree, reach_of(session.trie, subtree)
-
-
-def _tokens_left(session: Session, seat: VerifierHandle) -> int:
-    return min(len(session.contract.prompt) + session.contract.max_tokens, seat.max_context) - session.chain.position
-
-
-def _best_chain(trie: DraftTrie, max_depth: int) -> Subtree:
-    path = trie.best_path(max_depth)
-    tokens = tuple([node.token for node in path])
-    return Subtree(trie.position, trie.digest, tokens, tuple(range(len(path))), tuple([node.id for node in path]))
-
-
-def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
-    """Return the proposals still expected after the last ADVANCE that may improve on the available drafts."""
-    arrivals = []
-    for drafter in session.drafters.values():
-        remaining = None if drafter.takes_turns else drafter.lag.remaining(now)
-        if remaining is not None and not (shared and drafter.guest) and not _is_outpaced(session, drafter):
-            arrivals.append(Arrival(remaining, drafter.lag.patience(now), _net_tokens(session, drafter)))
-    return arrivals
-
-
-def _net_tokens(session: Session, drafter: DrafterHandle) -> float:
-    """Return the expected gain in tokens from a drafter's next proposal, net of the time to verify it."""
-    planner = session.drafting.planner
-    if planner is None or session.drafting.decision is None:
-        return drafter.lag.tokens
-    acceptance, second = [drafter.costs.acceptance.estimate()] * MAX_DEPTH, drafter.costs.second.estimate(PRIOR_SECOND)
-    return min(drafter.lag.tokens, plan_sequential(planner.rounds(), acceptance, 0.0, second).speedup - 1.0)
-
-
-def _is_outpaced(session: Session, drafter: DrafterHandle) -> bool:
-    """Return whether a faster, equally good drafter already has drafts. If it has few, the text is hard to predict."""
-    return any(
-        other.known
-        and other.lag.lag < COMPARISON_RATIO * drafter.lag.lag
-        and other.lag.tokens >= COMPARISON_RATIO * drafter.lag.tokens
-        for other in session.drafters.values()
-    )
-
-
 def ask(session: Session, seat: VerifierHandle, subtree: Subtree, now: float, guesses: int = 0) -> Verify:
     """Return the next round's VERIFY, and mark it as in flight."""
     seat.round += 1
@@ -205,35 +98,6 @@ def ask(session: Session, seat: VerifierHandle, subtree: Subtree, now: float, gu
         parents=parents_field(subtree.parents),
         guesses=guesses or None,
     )
-
-
-def reach_of(trie: DraftTrie, subtree: Subtree) -> list[float]:
-    """Return the estimated probability that the target accepts each node of ``subtree``."""
-    reach: list[float] = []
-    for node_id, parent in zip(subtree.nodes, subtree.parents):
-        node = trie.node(node_id)
-        assert node is not None
-        above = reach[parent - 1] if parent else 1.0
-        reach.append(above * probability_of(node.cost))
-    return reach
-
-
-def first_nodes(subtree: Subtree, count: int) -> Subtree:
-    """Return the ``count`` likeliest nodes. Any prefix of a best-first order is a valid tree."""
-    return Subtree(
-        subtree.position, subtree.digest, subtree.tokens[:count], subtree.parents[:count], subtree.nodes[:count]
-    )
-
-
-def likeliest_chain(subtree: Subtree) -> Subtree:
-    """Return the chain that starts at the base and always takes the likeliest child."""
-    picked: list[int] = []
-    for index, parent in enumerate(subtree.parents):
-        if parent == (picked[-1] + 1 if picked else 0):
-            picked.append(index)
-    tokens = tuple(subtree.tokens[index] for index in picked)
-    nodes = tuple(subtree.nodes[index] for index in picked)
-    return Subtree(subtree.position, subtree.digest, tokens, tuple(range(len(picked))), nodes)
 
 
 # ---------------------------------------------------------------- the verdict

@@ -118,6 +118,8 @@ class DraftingState:
     """whether the local drafter runs between the target's passes, as a fallback until a remote drafter keeps up"""
     sessions: int = 1
     """number of sessions that share the verifier"""
+    budget: int | None = None
+    """drafts per round that they have rows for, each; None if the session has the verifier to itself"""
     running: tuple[Contender, ...] = ()
     """the kinds of drafters that ran during the last forward pass"""
     lookup: Lookup | None = None
@@ -379,6 +381,13 @@ class Session:
     def retention_for(self, features: frozenset[int]) -> int | None:
         """Return the ``retention_s`` to send on a link with these features (clauses RT-1, RT-3)."""
         return self.retention_s if Feature.RETENTION in features else None
+
+    def give_up_drafts(self) -> None:
+        """Record that waiting for drafts has timed out in this round."""
+        for drafter in self.drafters.values():
+            if drafter.lag.since is not None:
+                drafter.lag.gave_up()
+        self.waited = True
 
     def forget_link(self, link: int) -> None:
         """Remove a lost link from the sets of excluded workers, because its number no longer identifies a peer."""

@@ -92,7 +92,9 @@ class Batch:
 
     ready: dict[bytes, Session] = field(default_factory=dict)
     awaited: Session | None = None
-    """one whose verdict or draft step they were last found to wait for"""
+    """one whose verdict or drafts they were last found to wait for"""
+    drafts_due: float = 0.0
+    """until when they wait for a remote drafter; 0 if they do not"""
 
 
 @dataclass(slots=True)
