@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 
+from reference_nodes.errors import ConfigError
+
 HIGHEST_PORT = (1 << 16) - 1
 DNS_PREFIX = "dns:"
 """Prefix of a name for which each resolved address is dialed."""
@@ -78,3 +80,10 @@ def into_token(address: str) -> str:
 def from_token(address: str) -> str:
     """Decode an address from a join token; the inverse of :func:`into_token`."""
     return re.sub(r"^(wss?)/", r"\1://", address)
+
+
+def parse_address(text: str) -> tuple[str, int]:
+    """(host, port) of a peer: see :mod:`reference_nodes.addresses`. Raises :class:`ConfigError`."""
+    if (found := peer_address(text)) is None:
+        raise ConfigError(f"{text!r} is not an address.", "Write HOST:PORT, [IPV6]:PORT, dns:NAME:PORT or wss://HOST.")
+    return found

@@ -9,12 +9,11 @@ from typing import Any
 
 from dsdpmodels.compute import Compute
 from dsdproto.connection import MAX_BACKLOG
-from dsdproto.errors import NodeError
 from dsdproto.registry import MAX_RETENTION_S, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
-from reference_nodes.addresses import peer_address
 from reference_nodes.disk_cache.settings import DAILY_WRITE_BYTES
+from reference_nodes.errors import ConfigError
 from reference_nodes.network.browsing import discovery_interfaces as asking_places
 from reference_nodes.network.browsing import multicast_fault
 from reference_nodes.network.known_addresses import local_addresses_and_interfaces as known_here
@@ -25,12 +24,6 @@ HEARTBEAT_MS = 5000
 VOTING_HEARTBEAT_MS = 1000
 """Where a session can go on without its leader, a silent one is noticed after four of these. Shorter would take every
 hiccup of a wireless link for a death."""
-
-
-class ConfigError(NodeError):
-    """A node cannot be run as configured."""
-
-    code = "config"
 
 
 @dataclass(frozen=True)
@@ -160,13 +153,6 @@ def config_of(document: Mapping[str, Any]) -> NodeConfig:
         return NodeConfig(**values)
     except (TypeError, ValueError, KeyError, AttributeError) as error:
         raise ConfigError(f"configuration: {type(error).__name__}: {error}") from error
-
-
-def parse_address(text: str) -> tuple[str, int]:
-    """(host, port) of a peer: see :mod:`reference_nodes.addresses`. Raises :class:`ConfigError`."""
-    if (found := peer_address(text)) is None:
-        raise ConfigError(f"{text!r} is not an address.", "Write HOST:PORT, [IPV6]:PORT, dns:NAME:PORT or wss://HOST.")
-    return found
 
 
 async def asking_config(

@@ -6,7 +6,7 @@ gives both. Protocol faults of a peer are :class:`dsdproto.errors.PeerError`; th
 
 from __future__ import annotations
 
-from dsdproto.errors import DsdpError
+from dsdproto.errors import DsdpError, NodeError
 
 
 class UsageError(DsdpError):
@@ -25,3 +25,9 @@ def first_fault(fault: BaseException) -> BaseException:
     found = leaves(fault)
     interrupts = [leaf for leaf in found if isinstance(leaf, KeyboardInterrupt)]
     return (interrupts or found)[0]
+
+
+class ConfigError(NodeError):
+    """A node cannot be run as configured."""
+
+    code = "config"

@@ -31,11 +31,12 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles._external_verifier import ExternalVerifier as EngineSeats
 from dsdproto.wire.messages import Clear, Endpoint, Hello, PeerReport
+from reference_nodes.addresses import parse_address
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
-from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
+from reference_nodes.config import NodeConfig, config_of
 from reference_nodes.disk_cache.files import FOLDER
 from reference_nodes.disk_cache.store import DiskStore
-from reference_nodes.errors import leaves
+from reference_nodes.errors import ConfigError, leaves
 from reference_nodes.joining.handler import JoinHandler
 from reference_nodes.lifecycle.cache_clearing import CacheClearing
 from reference_nodes.lifecycle.draining import SIGNALS

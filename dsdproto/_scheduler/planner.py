@@ -158,18 +158,17 @@ class DraftPlanner(VerifierEstimate):
 
         scores = [(option, score(option, 0.0)) for option in (None, *options)]
         best, speedup = max(scores, key=rank)
-        self.mode = best.mode if best else Mode.NONE
         # A remote drafter costs the verifier next to nothing, so it runs beside a head until it is clearly weaker.
         remote = [each for each in options if each.mode is Mode.REMOTE and best is None and head > tuning.MIN_GAIN]
-        if any(score(each, tuning.BESIDE_HEAD_SIGMAS) > head for each in remote):
-            self.mode = Mode.REMOTE
+        runs_beside_head = any(score(each, tuning.BESIDE_HEAD_SIGMAS) > head for each in remote)
+        self.mode = best.mode if best else Mode.REMOTE if runs_beside_head else Mode.NONE
         if explore and self._baseline_due(speedup):
             return BASELINE
         score_to_beat = rank((best, speedup))
         if explore and best is not None and best.mode is Mode.REMOTE and _is_near(best, rounds):
             score_to_beat = max(score_to_beat, score(best, 1.5))  # A trial would pause it before it has been measured.
-        for option, expected in scores if explore else ():
-            if option is None or option.mode is self.mode:
+        for option, expected in scores:
+            if not explore or option is None or option.mode is self.mode:
                 continue
             loss = self._trial_loss(option, expected, rounds, speedup, pauses_drafter=best is not None)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.

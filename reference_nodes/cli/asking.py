@@ -16,8 +16,8 @@ from dsdproto.errors import NodeError
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
 from dsdproto.wire.messages import Clear, Cleared, Hello, Limits, Revoked, Status, StatusRequest
 from reference_nodes.about import agent
+from reference_nodes.addresses import parse_address
 from reference_nodes.cluster.status_view import attributed
-from reference_nodes.config import parse_address
 from reference_nodes.network import tls
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust.limits import certified_roles

@@ -9,9 +9,9 @@ from typing import Any
 import trio
 
 from dsdproto.errors import NodeError
+from reference_nodes.addresses import parse_address
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.cluster.status_view import StatusView, knows_cluster
-from reference_nodes.config import parse_address
 from reference_nodes.network import tls
 from reference_nodes.network.known_addresses import local_addresses_and_interfaces
 from reference_nodes.trust import NodeIdentity

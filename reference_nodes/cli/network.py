@@ -12,7 +12,6 @@ from reference_nodes.cli.options import client_name, home_of
 from reference_nodes.config import asking_config
 from reference_nodes.control.cache_consent import with_owner_caching
 from reference_nodes.errors import UsageError
-from reference_nodes.network.browsing import discovery_interfaces as asking_places
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses, present_interfaces
 from reference_nodes.network.txt import Description
@@ -46,13 +45,6 @@ def serving_places(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str
     if wanted:
         return hosts, wanted
     return tuple(dict.fromkeys((*hosts, LOOPBACK))), tuple(LOOPBACK if item.loopback else item.name for item in chosen)
-
-
-def looking_places(args: argparse.Namespace, identity: NodeIdentity | None = None) -> tuple[str, ...]:
-    """Interfaces that a client looks for leaders on: those named, or all real ones, loopback, and those that were named
-    to this machine's node in the cluster of ``identity``.
-    """
-    return asking_places(args.interface, identity)
 
 
 async def loopback_fault(seconds: float = PROBE_SECONDS) -> str:

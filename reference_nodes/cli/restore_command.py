@@ -31,12 +31,12 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli.network import looking_places
     from reference_nodes.cli.publishing import publish
+    from reference_nodes.network.browsing import discovery_interfaces
     from reference_nodes.trust.backup import restore
     from reference_nodes.trust.revoked import revoke_nodes
 
-    looking_places(args)  # Reject a wrong --interface before anything changes.
+    discovery_interfaces(args.interface)  # Reject a wrong --interface before anything changes.
     cluster = restore(args.file, home_of(args))
     delivery = run_trio(publish, args, cluster, lambda: revoke_nodes(cluster, (), time.time()))
     if args.json:

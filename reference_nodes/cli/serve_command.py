@@ -289,15 +289,15 @@ def _identity(args: argparse.Namespace) -> NodeIdentity:
 
 def _missing_layers(args: argparse.Namespace, identity: NodeIdentity) -> str | None:
     """Those that no machine of the cluster has, as many as fit here; None: all of them."""
-    from reference_nodes.cli.network import looking_places
     from reference_nodes.control.layer_assignment import layers_here
     from reference_nodes.control.probing import _peers_in_reach
+    from reference_nodes.network.browsing import discovery_interfaces
     from reference_nodes.text.models.fetching import ensure_layers
 
     if args.model is None:
         raise UsageError("--layers requires --model, for example: --model smollm2-1.7b --layers auto")
     files = ensure_layers(args.model, compute=compute_of(args))
-    places = None if args.no_mdns or args.peer else looking_places(args, identity)
+    places = None if args.no_mdns or args.peer else discovery_interfaces(args.interface, identity)
     layers = layers_here(files, run_trio(_peers_in_reach, identity, tuple(args.peer), places), compute_of(args))
     say(f"this machine takes {'all layers' if layers is None else f'layers {layers}'} of {args.model}")
     return layers

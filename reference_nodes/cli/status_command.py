@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.errors import NodeError
@@ -65,7 +66,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _status(args: argparse.Namespace) -> int:
-    from dsdpmodels.files._served_names import has_tokenizer
     from dsdproto.identity import node_id_text
     from reference_nodes.network.known_members import known_members, newcomers
     from reference_nodes.trust import load_identity
@@ -73,7 +73,7 @@ async def _status(args: argparse.Namespace) -> int:
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
     identity.check_membership()
-    overview = Overview(nodes, known_members(identity), has_tokenizer, newcomers(identity))
+    overview = Overview(nodes, known_members(identity), partial(_has_tokenizer, identity, nodes), newcomers(identity))
     failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(StatusView, nodes))
     own = {
         "node": node_id_text(identity.node_id),
@@ -93,6 +93,22 @@ async def _status(args: argparse.Namespace) -> int:
     else:
         print(f"{_summary(overview, nodes)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
     return int(not overview.ready if getattr(args, "check", False) else failed)
+
+
+def _has_tokenizer(identity: NodeIdentity, nodes: list[dict[str, Any]], model: str) -> bool:
+    """Return whether this machine serves a model, or else can find its tokenizer, which takes slow imports."""
+    from dsdproto.identity import node_id_text
+    from reference_nodes.trust.limits import parent_node
+
+    own = node_id_text(parent_node(identity.certificate) or identity.node_id)
+    if any(
+        node["node"].text == own and model in [x["name"].text for x in node["models"]]
+        for node in map(StatusView, nodes)
+    ):
+        return True
+    from dsdpmodels.files._served_names import has_tokenizer
+
+    return has_tokenizer(model)
 
 
 def _summary(overview: Overview, nodes: list[dict[str, Any]], verbose: bool = False) -> str:
@@ -123,12 +139,11 @@ async def _announced(
     args: argparse.Namespace, identity: NodeIdentity, scope: trio.CancelScope
 ) -> list[tuple[str, ...]]:
     """Addresses of the nodes of our cluster that announce themselves now."""
-    from reference_nodes.cli.network import looking_places
-    from reference_nodes.network.browsing import announced_nodes
+    from reference_nodes.network.browsing import announced_nodes, discovery_interfaces
     from reference_nodes.network.discovery import MulticastUnavailable
 
     try:
-        return await announced_nodes(looking_places(args, identity), identity.cluster_id, scope)
+        return await announced_nodes(discovery_interfaces(args.interface, identity), identity.cluster_id, scope)
     except MulticastUnavailable as error:
         say(f"note: {error}")
         return []

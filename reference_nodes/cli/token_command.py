@@ -114,8 +114,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
+    from reference_nodes.addresses import parse_address
     from reference_nodes.cli.up_command import PORT
-    from reference_nodes.config import parse_address
     from reference_nodes.control.options import read_options
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.network.known_addresses import load_known, texts

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import trio
 
 from dsdpsystem._install import install_command
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http.base.options import HttpOptions, find_key, parse_place
 from reference_nodes.running import Node
 

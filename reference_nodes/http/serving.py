@@ -13,7 +13,7 @@ from starlette.types import Scope
 from dsdproto.registry import Role
 from reference_nodes.callers.caller import Caller
 from reference_nodes.callers.usage import UsageLog
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http.app import make_app
 from reference_nodes.http.base.access import Access, named_key_in
 from reference_nodes.http.base.metrics import Metrics

@@ -14,7 +14,7 @@ import trio
 
 from dsdproto.identity import short_node_id
 from dsdproto.wire import messages as m
-from reference_nodes.config import parse_address
+from reference_nodes.addresses import parse_address
 from reference_nodes.network.known_addresses import local_addresses_and_interfaces
 from reference_nodes.network.link import Link
 from reference_nodes.paths import cluster_dir

@@ -8,7 +8,7 @@ import pytest
 
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.serve_command import http_options
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.errors import ApiError

@@ -24,7 +24,7 @@ from dsdproto.wire.messages import Attach, Status, StatusRequest
 from reference_nodes.cli.main import main
 from reference_nodes.cli.qr_command import BLOCKS, MARGIN
 from reference_nodes.cli.up_phone import GUEST_URL_FILE, GuestUrls
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http.app import make_app
 from reference_nodes.http.base.errors import ApiError

@@ -22,7 +22,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, serving
 from reference_nodes.http.base import asgi
 from reference_nodes.http.transport import server

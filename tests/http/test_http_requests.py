@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dsdproto.sampling import SamplingParameters
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http import HttpOptions, find_key, parse_place
 from reference_nodes.http.base.access import Access
 from reference_nodes.http.base.errors import ApiError

@@ -12,7 +12,8 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.config import ConfigError, NodeConfig
+from reference_nodes.config import NodeConfig
+from reference_nodes.errors import ConfigError
 from reference_nodes.lifecycle.notices import notices
 from reference_nodes.network.discovery import Found
 from reference_nodes.node import Node, open_node

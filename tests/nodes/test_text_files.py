@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from dsdplab.simulator.plan.workload import read_trace
 from dsdpmodels.disk import from_json
 from dsdpmodels.files._text import TextError, decode, read_lines
-from reference_nodes.config import ConfigError
-from reference_nodes.errors import UsageError
+from reference_nodes.errors import ConfigError, UsageError
 from reference_nodes.http import find_key
 from reference_nodes.local.text_files import lines, typed
 from reference_nodes.text.prompt_files import Prompt, conversation, read_prompts

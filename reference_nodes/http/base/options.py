@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dsdpmodels.files._text import TextError, read_text
 from reference_nodes.addresses import HIGHEST_PORT, split_address
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback
 from reference_nodes.text.prompt.node_defaults import NodeDefaults
 

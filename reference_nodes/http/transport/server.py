@@ -20,7 +20,7 @@ from dsdproto.policy._bounds import GATEWAY_RATIO
 from dsdpsystem._network import write_socket
 from reference_nodes.callers.caller import Caller, current_caller
 from reference_nodes.callers.shares import Shares
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http.base.asgi import error_response
 from reference_nodes.http.base.body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http.base.errors import ApiError

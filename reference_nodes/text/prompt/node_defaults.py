@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from reference_nodes.cluster.model_settings import INTEGER_NAMES, SAMPLING_NAMES
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.text.field_aliases import standard_name
 
 ALIASES = {

@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reference_nodes.addresses import parse_address
 from reference_nodes.cli.asking import StatusFailed
-from reference_nodes.config import parse_address
 from reference_nodes.control.saved_state import load_state
 from reference_nodes.paths import node_dir
 from reference_nodes.trust import load_identity

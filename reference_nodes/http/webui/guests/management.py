@@ -18,9 +18,8 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 
 from dsdproto.registry import Role
-from reference_nodes.addresses import TUNNELS, address_text, split_prefix
+from reference_nodes.addresses import TUNNELS, address_text, parse_address, split_prefix
 from reference_nodes.callers.caller import Permission
-from reference_nodes.config import parse_address
 from reference_nodes.http.base.asgi import read_body
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.base.options import Invitation

@@ -16,7 +16,7 @@ import trio
 from dsdpmodels.disk import from_json
 from dsdpmodels.files._text import read_text
 from dsdproto.identity import guest_id
-from reference_nodes.config import ConfigError
+from reference_nodes.errors import ConfigError
 from reference_nodes.http.base.errors import ApiError, invalid
 from reference_nodes.network.guests import MAX_GUESTS
 from reference_nodes.paths import replace_file
