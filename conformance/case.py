@@ -39,6 +39,8 @@ WELCOME = "welcome"
 """What the live cases of guests need: the verb that makes a key known."""
 FIRST_STAGE = "first_stage"
 """What the live cases of token input need: a stage whose layers begin at 0."""
+POOL = "pool"
+"""What the live cases of a pool's verifier need: a verifier that holds only the last layers."""
 
 
 class Rung(IntEnum):
@@ -117,7 +119,7 @@ class Case:
     """Goes up when the case demands something else than before."""
     needs: tuple[str, ...] = ()
     """What the testee has to offer: names of features (`TREES`), of families of `compute`, or `replay`, `start`,
-    `welcome`, `first_stage`, `token-command`, `join-command`, `fleet-command`."""
+    `welcome`, `first_stage`, `pool`, `token-command`, `join-command`, `fleet-command`."""
     bracket: bool = False
     """A negative case: after the refusal a fresh happy path has to work (``t.happy_path()``)."""
     timeout: float = 60.0

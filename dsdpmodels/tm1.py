@@ -110,7 +110,7 @@ class _Contexts:
         return sum([len(tokens) for tokens, _ in self._known.values()])
 
 
-class _Tm1Rows:
+class Tm1Rows:
     def __init__(self, model: TestModel, contexts: Sequence[int]) -> None:
         self._model, self._contexts = model, contexts
 
@@ -194,7 +194,7 @@ class Tm1Target:
             check_tree(_text(r.prefix), r.tokens, r.parents, self.vocab_size)
         self.counters.forwards += 1
         self.counters.rows += sum(1 + len(r.tokens) for r in requests)
-        rows = [_Tm1Rows(self._model, self._contexts.nodes(r.key, r.prefix, r.tokens, r.parents)) for r in requests]
+        rows = [Tm1Rows(self._model, self._contexts.nodes(r.key, r.prefix, r.tokens, r.parents)) for r in requests]
         self._check_held()
         return rows
 

@@ -217,6 +217,13 @@ class DraftTrie:
         nodes = tuple([place.id if isinstance(place, Node) and place.id in self._by_id else None for place in places])
         return GraftResult(added, 0, revived, self._journal, nodes)
 
+    def withdraw(self, result: GraftResult) -> None:
+        """Remove the nodes that the latest :meth:`graft` added, because its proposal was refused (clause E-10)."""
+        first_added = self._next_id - result.added - result.revived
+        for node_id in result.nodes:
+            if node_id is not None and node_id >= first_added and node_id in self._by_id:
+                self._drop(self._by_id[node_id], Waste.UNVERIFIED)
+
     def _place(self, proposal: Proposal) -> tuple[int, list[Node | int | Waste]] | None:
         """Grafts what can be grafted; None if the base is not known (yet).
 

@@ -54,7 +54,8 @@ from dsdproto.roles.voter import Voter
 from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import Hello, Limits, ModelOffer
 from reference_nodes.about import agent
-from reference_nodes.config import ConfigError, NodeConfig
+from reference_nodes.config import NodeConfig
+from reference_nodes.errors import ConfigError
 from reference_nodes.runtime.offers import LoadedTarget, Say, load_drafter, load_verifier
 from reference_nodes.runtime.progress import still
 from reference_nodes.runtime.stage_loading import LoadedHead, LoadedStage, assistant_of, pipeline_of
@@ -125,8 +126,10 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
             raise ConfigError("the stage role needs a range of layers.", "Set it with --layers, for example 12:24.")
         target = await _load(config.target, say, _load_beside_drafter, config.target, config, say)
         return Role.VERIFIER, target
-    pooled = _pooled(config)
-    some = await _load(config.target, say, load_some, config.target, config.layers, say, config.compute, pooled)
+    as_stage = Role.VERIFIER not in config.roles and config.target.partition(":")[0] == "tm-1"
+    some = await _load(
+        config.target, say, load_some, config.target, config.layers, say, config.compute, config.pooled, as_stage
+    )
     role, other = Role.VERIFIER, Role.STAGE
     if isinstance(some, LoadedStage):
         role, other = other, role
@@ -137,12 +140,6 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
             "Omit --roles.",
         )
     return role, some
-
-
-def _pooled(config: NodeConfig) -> bool:
-    """A stage of the test model serves pipelines and pools, so it may also hold layer 0 (clause S-TM1-7)."""
-    is_stage = Role.STAGE in config.roles and Role.VERIFIER not in config.roles
-    return config.pooled or (is_stage and (config.target or "").partition(":")[0] == "tm-1")
 
 
 def _load_beside_drafter(name: str, config: NodeConfig, say: Say) -> LoadedTarget:

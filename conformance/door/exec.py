@@ -11,10 +11,11 @@ from typing import Any
 
 import trio
 
-from conformance.case import FIRST_STAGE, WELCOME, Case, Rung
+from conformance.case import FIRST_STAGE, POOL, WELCOME, Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
 from conformance.live._kit.harness import HELLO_SECONDS, Site, ask, live_trial, shut_out
+from conformance.live._kit.pool import POOL_MODEL
 from conformance.reach._listen_addresses import reserve_addresses as free_places
 from conformance.reach._responses import parse_start_response as started
 from conformance.reach.dial import Dial, Refused, Unreachable
@@ -31,6 +32,7 @@ from dsdpsystem._processes import quoted, split
 DOOR_VERSION = 1
 TARGET = "tm-1:v=4096,s=7"
 DRAFT = f"{TARGET},a=52429,d=1"
+POOL_CONFIG = {"target": POOL_MODEL.name, "max_context": 1 << 17}
 PEERS = "peers"
 """What a case needs in which the testee dials: `start` tells it where the suite may listen."""
 PLACES = 4
@@ -154,8 +156,10 @@ class ExecDoor:
         """Where the node of that role is. Raises Failed if it does not start."""
         async with self._starting:
             patience = max(self.patience, trial.patience) * trial.slowness
-            variant = next((need for need in trial.case.needs if need in (WELCOME, FIRST_STAGE)), "")
-            starts, site = self._sites.get((role, variant), (0, None))
+            variant = next((need for need in trial.case.needs if need in (WELCOME, FIRST_STAGE, POOL)), "")
+            # A pool's verifier remembers its stages, so each try gets its own.
+            key = role, f"{trial.case.id} {trial.again}" if variant == POOL else variant
+            starts, site = self._sites.get(key, (0, None))
             if trial.again and isinstance(site, Failed) and site.finding.timed:
                 site = None
             if site is not None and self.process.running and self.process.starts == starts:
@@ -173,7 +177,7 @@ class ExecDoor:
                 site = shut_out(error)
             except Unreachable as error:  # it was started by this door and can be again, so the run goes on
                 site = Failed("C-3", str(error), "HELLO", "none", timed=error.finding.timed)
-            self._sites[role, variant] = self.process.starts, site
+            self._sites[key] = self.process.starts, site
             if isinstance(site, Failed):
                 raise site
             return site
@@ -189,6 +193,7 @@ class ExecDoor:
         names = self.about().roles
         together = WITH_GUESTS if variant == WELCOME else TOGETHER.get(role, (role,))
         roles = [each for each in together if each.name.lower() in names]
+        is_pooled = variant in (FIRST_STAGE, POOL)
         identity = self._authority.testee(f"node-{role.name.lower()}")
         request = {
             "verb": "start",
@@ -200,7 +205,7 @@ class ExecDoor:
                 "key": key_pem(identity.key).decode(),
                 "authority": pem(self._authority.certificate).decode(),
             },
-            "config": {"target": TARGET, "draft": DRAFT} | ({FIRST_STAGE: 1} if variant == FIRST_STAGE else {}),
+            "config": {"target": TARGET, "draft": DRAFT} | (POOL_CONFIG | {variant: 1} if is_pooled else {}),
         }
         try:
             answer = self.process.ask(request, START_SECONDS * patience)

@@ -143,7 +143,16 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
                 "roles": array(choice(*ROLES), "the roles that start can run"),
                 "supports": array(
                     choice(
-                        "decode", "encode", "replay", "start", "welcome", "member", "fetch", "first_stage", *FUNCTIONS
+                        "decode",
+                        "encode",
+                        "replay",
+                        "start",
+                        "welcome",
+                        "member",
+                        "fetch",
+                        "first_stage",
+                        "pool",
+                        *FUNCTIONS,
                     ),
                     "verbs and functions of compute that are implemented",
                 ),
@@ -235,6 +244,7 @@ def definitions(messages: list[str]) -> dict[str, Shape]:
             "store": text("a voter's private directory, preserved across restarts"),
             "stored": array(text(), "TM-1 targets that a placement member loads on demand; needs `member`"),
             "first_stage": uint(0, 1) | {"description": "1: a stage's layers begin at 0; needs `first_stage`"},
+            "pool": uint(0, 1) | {"description": "1: a verifier holds only the layers 12 to 15; needs `pool`"},
             "session": record({}, session, "the session that a client opens on every link to a leader"),
         },
         "everything is optional; what is left out is the implementation's choice",

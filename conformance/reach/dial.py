@@ -6,6 +6,7 @@ import ipaddress
 import os
 import socket
 import ssl
+import sys
 from dataclasses import dataclass
 
 import trio
@@ -18,6 +19,7 @@ from dsdproto.registry import ALPN
 
 CONNECT_SECONDS = 5.0
 RETRY_SECONDS = 0.25
+NARROW_WINDOW_BYTES, NARROW_SEGMENT_BYTES = 4096, 536
 ALERT = "ALERT"
 
 
@@ -52,6 +54,9 @@ class Dial:
     port: int
     authority: Authority
 
+    narrow: bool = False
+    """whether its connections buffer as little as possible, so that a node soon finds them full"""
+
     @classmethod
     def at(cls, address: str, authority: Authority) -> Dial:
         """Parse HOST:PORT or [IPV6]:PORT. Raises :class:`AddressError`."""
@@ -69,7 +74,7 @@ class Dial:
         with trio.move_on_after(seconds):
             while True:
                 try:
-                    return await trio.open_tcp_stream(self.host, self.port)
+                    return await (_open_narrow if self.narrow else trio.open_tcp_stream)(self.host, self.port)
                 except OSError as error:
                     reason = next(map(_reason, leaves(error.__cause__ or error)))
                     if isinstance(error, socket.gaierror):
@@ -111,6 +116,21 @@ class Dial:
             await trio.aclose_forcefully(stream)
             raise
         return stream
+
+
+async def _open_narrow(host: str, port: int) -> trio.SocketStream:
+    """Connect with a small window and small segments. Linux sizes the sender's buffer by the latter."""
+    family, kind, _, _, address = (await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))[0]
+    sock = trio.socket.socket(family, kind)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, NARROW_WINDOW_BYTES)
+        if sys.platform == "linux":
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, NARROW_SEGMENT_BYTES)
+        await sock.connect(address)
+    except BaseException:
+        sock.close()
+        raise
+    return trio.SocketStream(sock)
 
 
 def _reason(error: BaseException) -> str:

@@ -202,7 +202,7 @@ class LeaderSession:
 
     def check_active(self, told: Observation, action: str, clause: str = "") -> None:
         """Raise Broken if the leader sent this message although it must know that the session is over."""
-        if self.is_over(told.at):
+        if self.is_over(told.at) and told.link.sound:
             raise Broken.overdue(clause or self.over_by, told, self.over_at, f"{self.over}, but {action}")
 
     def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:

@@ -158,7 +158,9 @@ class Referee:
     ) -> LeaderSession:
         """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
-        if stream is None or restart:
+        # A worker may get one id from several leaders, for different sessions (clause S-13).
+        is_other = not event.by.judged and view is None and stream is not None and stream.contract != contract
+        if stream is None or restart or is_other:
             stream = self.streams[session] = Stream(contract, prompt_chain(contract))
         leader = event.to if restart else event.by
         key = (*leader.run, session)
@@ -166,6 +168,7 @@ class Referee:
         if (
             leader_state is None
             or restart
+            or is_other
             or (view is not None and (view > leader_state.view or leader_state.stood_in_vain))
         ):
             previous = leader_state

@@ -42,6 +42,7 @@ TARGET = "tm-1:v=4096,s=7"
 LAYERS = "4:12"
 """Those that a stage has, the last one exclusive."""
 FIRST_STAGE_LAYERS = "0:4"
+POOL_VERIFIER_LAYERS = "12:16"
 REDIAL = Redial(first=0.1, longest=1.0)
 PATIENCE = 20.0
 """Seconds without a token after which a client gives an interrupted session up."""
@@ -103,7 +104,7 @@ class Door:
             "version": version(),
             "spec": 1,
             "roles": [role.name.lower() for role in Role],
-            "supports": ["start", "welcome", "member", "fetch", "first_stage"],
+            "supports": ["start", "welcome", "member", "fetch", "first_stage", "pool"],
             "language": "Python",
         }
 
@@ -135,7 +136,7 @@ class Door:
             roles=roles,
             identity=_store_identity(request["identity"], directory),
             compute=Compute(max_context=wanted.get("max_context")),
-            **held(roles, target, first_stage=bool(wanted.get("first_stage"))),
+            **held(roles, target, first_stage=bool(wanted.get("first_stage")), pool=bool(wanted.get("pool"))),
             draft=wanted.get("draft", f"{target},a=52429,d=1") if Role.DRAFTER in roles else None,
             draft_for=target if Role.DRAFTER in roles else None,
             host="127.0.0.1" if request["listen"] else None,
@@ -218,10 +219,12 @@ async def leaders(node: Node) -> AsyncIterator[Link]:
         await node.peers.wait_for_change()
 
 
-def held(roles: Collection[Role], target: str, *, first_stage: bool = False) -> dict[str, Any]:
+def held(roles: Collection[Role], target: str, *, first_stage: bool = False, pool: bool = False) -> dict[str, Any]:
     """What a node with these roles has of the target: settings of its :class:`NodeConfig`."""
     if Role.STAGE in roles:
         return {"target": target, "layers": FIRST_STAGE_LAYERS if first_stage else LAYERS}
+    if pool:
+        return {"target": target, "layers": POOL_VERIFIER_LAYERS, "pooled": True}
     return {"target": target if Role.VERIFIER in roles else None}
 
 

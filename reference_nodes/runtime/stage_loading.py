@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from dsdpmodels._testmodel.pool import Tm1PoolVerifier
 from dsdpmodels.base import ModelError, TargetBackend, promises_bits, takes_trees
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._revision import source_id, weights_id
@@ -96,11 +97,12 @@ class LoadedHead:
 
 
 def load_layer_range(
-    name: str, layers: str, say: Say, compute: Compute, pooled: bool = False
+    name: str, layers: str, say: Say, compute: Compute, pooled: bool = False, as_stage: bool = False
 ) -> LoadedHead | LoadedStage:
     """Load a range of the layers of the target ``name``, as its verifier or as a stage.
 
     The verifier's range begins with layer 0, or if the model is ``pooled``, ends with the last one.
+    ``as_stage`` makes any range of the test model a stage, which serves pipelines and pools (clause S-TM1-7).
     Raises ModelError or BackendError, with advice in the message.
     """
     files = locate_some(name)
@@ -114,7 +116,10 @@ def load_layer_range(
         if isinstance(part, PoolStage):
             return LoadedStage(files, GuardedPoolStage(guard, part), _stage_offer(files, part.held))
         return replace(_verifier(files, guard, part), limits=part.limits, trees=takes_trees(part))
-    if layer_range.start or pooled:
+    if pooled and not as_stage and layer_range.stop == num_layers(files):
+        last = Tm1PoolVerifier(files.options, layer_range, compute.max_context)
+        return replace(_verifier(files, guard, last), limits=last.limits)
+    if layer_range.start or pooled or as_stage:
         stage = load_stage(files, layer_range, compute, say)
         return LoadedStage(files, GuardedStage(guard, stage, inline=inline), _stage_offer(files, stage.held))
     return _verifier(files, guard, load_head(files, layer_range.stop, compute, say))

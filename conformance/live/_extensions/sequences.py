@@ -170,6 +170,7 @@ async def saved_slots(t: LiveHarness) -> None:
 
 LARGEST = (1 << 32) - 1
 RANDOM_PASSES = 150
+LONG, LONG_PASS_ROWS = (1 << 16) + 16, 500
 
 # ---------------------------------------------------------------- rows
 
@@ -199,6 +200,19 @@ async def largest(t: LiveHarness) -> None:
     operations = [(checkpoint(0, 1), forget(1))[number % 2] for number in range(MAX_OPERATIONS)]
     await pool.compute([((number % count,), number % 4) for number in range(MAX_PASS_ROWS)], *operations)
     await pool.check_sequences()
+
+
+@pool_case("long", "Sequences, jobs and sequence numbers reach the sizes of real use", "SQ-3", "SQ-4", "SQ-6")
+async def long_sequence(t: LiveHarness) -> None:
+    offer = await pool_offer(t)
+    last, length = (offer.sequences or 1) - 1, min(offer.max_context, (offer.slots or LONG) - 1, LONG) - 1
+    pool = await reserve_sequences(t, sequences=last + 1, slots=length + 2, max_context=length + 1)
+    for start in range(0, length, LONG_PASS_ROWS):
+        tokens = t.rng.choices(range(offer.vocabulary_size), k=min(LONG_PASS_ROWS, length - start))
+        await pool.compute(text(last, tokens), cuts=range(1, len(tokens)) if start < 2 * LONG_PASS_ROWS else ())
+    await pool.compute(text(last, [5]), truncate(last, length - 3))
+    if last:
+        await pool.compute(text(0, [6]), copy(0, last, length - 4))
 
 
 @pool_case("shared-slots", "A position that sequences share takes one slot", "SQ-2")
@@ -292,7 +306,9 @@ async def window(t: LiveHarness) -> None:
 
 
 async def random_passes(t: LiveHarness, *, rollback: int | None = None, window: int | None = None) -> None:
-    pool = await reserve_sequences(t, rollback=rollback, window=window, saved_slots=RANDOM_HANDLES * RANDOM_MAX_LENGTH)
+    pool = await reserve_sequences(
+        t, rollback=rollback, window=window, saved_slots=len(RANDOM_HANDLES) * RANDOM_MAX_LENGTH
+    )
     for _ in range(RANDOM_PASSES):
         operations = []
         for _ in range(t.rng.choice([0, 2, 6])):
@@ -385,6 +401,7 @@ async def tokens(t: LiveHarness) -> None:
 
 
 pool_case("first-image", "A stage with layer 0 takes an image as rows, and text as tokens", "SQ-7", "S-TM1-7")(images)
+pool_case("first-long", "A sequence of tokens reaches the length of real use", "SQ-3", "SQ-4")(long_sequence)
 pool_case("first-random", "Random passes of tokens", *_RANDOM)(random_passes)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import trio
@@ -207,18 +207,20 @@ class LiveHarness:
         identity: Identity | None = None,
         greet: bool = True,
         alpn: str = ALPN,
+        narrow: bool = False,
         **hello: Any,
     ) -> Peer:
         """Dial the testee as a new node with these roles (default: the usual neighbour's).
 
         :param greet: do the handshake; else the case does it by hand.
         :param alpn: the protocol; more than the usual one is a matter of the case.
+        :param narrow: see :attr:`Dial.narrow`.
         :param hello: fields of HELLO that differ from the usual ones, see :func:`conformance.live._kit.hello.hello_of`.
         """
         roles = roles or (NEIGHBOURS[self.role],)
         name = self._name(name, roles)
         identity = identity or self.identity(name)
-        stream = await self._dialed(identity, alpn)
+        stream = await self._dialed(identity, alpn, narrow)
         return await self._met(stream, identity, roles, name, models, greet, hello, dialer=True)
 
     def _name(self, name: str, roles: tuple[Role, ...]) -> str:
@@ -250,10 +252,11 @@ class LiveHarness:
             await peer.greet()
         return peer
 
-    async def _dialed(self, identity: Identity, alpn: str) -> trio.SSLStream[trio.SocketStream]:
+    async def _dialed(self, identity: Identity, alpn: str, narrow: bool = False) -> trio.SSLStream[trio.SocketStream]:
         """Whoever takes good certificates no more fails the case at hand."""
         try:
-            return await self.site.dial.tls(identity, seconds=self.trial.seconds(), alpn=alpn)
+            dial = replace(self.site.dial, narrow=True) if narrow else self.site.dial
+            return await dial.tls(identity, seconds=self.trial.seconds(), alpn=alpn)
         except Refused as error:
             raise shut_out(error) from error
 
@@ -369,8 +372,9 @@ class LiveHarness:
     async def keep(self, what: str = "voters") -> None:
         """As :meth:`alone`, to the end of the case."""
         lock = self.site.lock(what)
-        await lock.acquire()
-        self._kept.append(lock)
+        if lock not in self._kept:
+            await lock.acquire()
+            self._kept.append(lock)
 
     async def let_go(self) -> None:
         """At the very end, when the connections are closed: whom this case kept out may come in."""

@@ -122,6 +122,8 @@ class Peer:
         """behind GOODBYE, or ERROR on channel 0, of the testee (clauses C-13, E-6); else it alone has to close"""
         self.manual = False
         """PING and STATUS_REQUEST go to the case and are not answered"""
+        self.channel_gaps = True
+        """whether it sometimes skips channel numbers"""
         self.fragment = 0
         """if not 0, everything is sent in TLS records of this many bytes"""
         self.ended: str = ""
@@ -136,6 +138,7 @@ class Peer:
         self._inbox: list[Arrival] = []
         self._pulse = trio.Event()
         self._sending = trio.Lock()
+        self._resumed: trio.Event | None = None
         self._batches: dict[trio.lowlevel.Task, list[bytes]] = {}
         self._next = 1 if dialer else 2
         self._pings_paid_until = 0.0
@@ -275,7 +278,7 @@ class Peer:
 
     def channel(self) -> int:
         """A fresh number of this side's parity (clause CH-1), sometimes with a gap (clause CH-2)."""
-        number = self._next + 2 * self.rng.choice((0, 0, 0, 1, 7))
+        number = self._next + 2 * self.rng.choice((0, 0, 0, 1, 7)) * self.channel_gaps
         self._next = number + 2
         return number
 
@@ -600,6 +603,8 @@ class Peer:
                 if self.judge.left and self.closes:
                     self._close_half()
                 self._wake()
+                if self._resumed is not None:
+                    await self._resumed.wait()
             self.ended = "closed by the node"
             if self._decoder.buffered:
                 self.ended += f", {self._decoder.buffered} bytes into a frame"
@@ -615,6 +620,17 @@ class Peer:
         self.trial.wire.event(self.name, self.ended)
         self.history.end(self.trial.elapsed)
         self._wake()
+
+    def stop_reading(self) -> None:
+        """Leave the node's bytes in the transport, after the next chunk. No time limit applies to the link any more."""
+        self._resumed = trio.Event()
+        self.history.doubts = lambda: True
+        self.trial.wire.event(self.name, "the suite stops reading")
+
+    def resume_reading(self) -> None:
+        assert self._resumed is not None
+        self._resumed.set()
+        self.trial.wire.event(self.name, "the suite reads again")
 
     def _close_half(self) -> None:
         """The half that is this side's to close: whether the testee closes its own is seen by reading on. A testee that

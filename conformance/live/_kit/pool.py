@@ -12,6 +12,7 @@ from conformance.live._kit.harness import LiveHarness
 from conformance.live._kit.head import LAYERS_FEATURES, offer_of, reserve_stage
 from conformance.live._kit.peer import Peer
 from conformance.live._kit.pool_model import RowInput, SequenceModel
+from conformance.live._kit.sessions import Model
 from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import ErrorCode, Feature, OperationKind, Role
 from dsdproto.wire.messages import ImagePart, ModelOffer, Operation, Passed, Run, SequenceLimits, Step
@@ -20,6 +21,8 @@ FEATURES = (*LAYERS_FEATURES, int(Feature.SEQUENCES))
 SEQUENCES, SLOTS, CONTEXT = 4, 256, 64
 """The default seat. Its slots suffice for sequences that share nothing."""
 ROW_BYTES = 8
+POOL_MODEL = Model(151_936)
+"""The target of the nodes of a pool that see tokens. It has the vocabulary size of Qwen3."""
 
 
 def text(sequences: int | tuple[int, ...], tokens: Iterable[int]) -> list[RowInput]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
 
 from conformance import reference
 from dsdproto.registry import OperationKind
@@ -12,8 +14,10 @@ from dsdproto.wire.messages import Operation, SequenceLimits
 
 RowInput = tuple[tuple[int, ...], int]
 """(the row's sequences, its token)."""
-RANDOM_HANDLES, RANDOM_MAX_LENGTH = 4, 60
-"""Bounds of random passes: the handles in use, and the positions in a sequence."""
+RANDOM_HANDLES = (5, 5 + (1 << 8), 5 + (1 << 16), 5 + (1 << 24), 5 + (1 << 31))
+"""The handles of random passes. A stage that keeps too few bits confuses them."""
+RANDOM_MAX_LENGTH = 60
+"""The most positions in a sequence of random passes."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,6 +42,16 @@ class SequenceModel:
         """Return the floor that applies to a sequence (clause SQ-5)."""
         floor = self._floors[sequence]
         return 0 if self.limits.rollback is None or floor < (self.limits.window or 0) else floor
+
+    def context(self, sequence: int) -> int:
+        """Return TM-1's context after a sequence."""
+        return self.sequences[sequence][-1].context if self.sequences[sequence] else reference.context_of([])
+
+    def unlimited_copy(self) -> SequenceModel:
+        """Return a model of the same positions, without handles or floors."""
+        copy = SequenceModel(SequenceLimits(sequences=self.limits.sequences))
+        copy.sequences = list(self.sequences)
+        return copy
 
     def allows(self, operation: Operation) -> bool:
         """Return whether the condition of an operation on the seat's sequences holds (clause SQ-4)."""
@@ -79,13 +93,15 @@ class SequenceModel:
     def append(self, rows: Sequence[RowInput]) -> list[int]:
         """Add all rows of a pass, and return the context before each."""
         before, contexts = [len(each) for each in self.sequences], []
-        for sequences, token in rows:
+        for sequences, run in groupby(rows, key=itemgetter(0)):
             assert self.can_share(sequences), f"the case's own run is invalid: {sequences}"
-            own = self.sequences[sequences[0]]
-            contexts.append(own[-1].context if own else reference.context_of([]))
-            own += (Position(reference.context_after(contexts[-1], token)),)
+            own, context = list(self.sequences[sequences[0]]), self.context(sequences[0])
+            for _, token in run:
+                contexts.append(context)
+                context = reference.context_after(context, token)
+                own.append(Position(context))
             for sequence in sequences:
-                self.sequences[sequence] = own
+                self.sequences[sequence] = tuple(own)
         if rows:
             rollback = self.limits.rollback or 0
             lengths = [len(each) for each in self.sequences]
@@ -96,9 +112,11 @@ class SequenceModel:
         """Return an operation that may or may not be allowed. Lengths are often at or next to a limit."""
         kind = rng.choice([*OperationKind, OperationKind.TRUNCATE, OperationKind.RESTORE])
         sequence = rng.randrange(self.limits.sequences)
-        other = rng.randrange(self.limits.sequences if kind == OperationKind.COPY else RANDOM_HANDLES)
+        other = rng.choice(range(self.limits.sequences) if kind == OperationKind.COPY else RANDOM_HANDLES)
         size, floor = len(self.sequences[other if kind == OperationKind.COPY else sequence]), self.floor(sequence)
-        length = rng.choice([0, floor, max(0, floor - 1), size, size + 1, rng.randint(0, size)])
+        length = rng.choice(
+            [0, floor, max(0, floor - 1), size, size + 1, rng.randint(0, size), rng.choice(RANDOM_HANDLES)]
+        )
         return Operation(kind=int(kind), sequence=sequence, other=other, length=length)
 
     def random_rows(self, rng: random.Random, vocabulary_size: int) -> list[RowInput]:

@@ -94,7 +94,7 @@ class LoadedView:
     snapshots: bool
     has_head: bool
     profile_text: str
-    """what all machines of a pool must have in common"""
+    """what all machines of a pool must have in common (clause SQ-11)"""
 
     @property
     def max_context(self) -> int:
@@ -131,5 +131,5 @@ def load_layers(gguf: Path, layers: range, demand: Demand, images: bool, say: Sa
     has_head = bool(demand.head or demand.head_file) and use_head(model, demand.head_file, say)
     snapshots, footprint = probe_rollback(model, threads).snapshots, model.footprint(threads)
     model.images = usable_image_mode(source.keys, model.needs_checkpoints) if images else None
-    text = f"engine=llama.cpp views 2\nlongrope={longrope.factors}\n"
+    text = f"function=gguf/1\nlongrope={longrope.factors}\n"
     return LoadedView(source, layers, model, demand, plan, footprint, snapshots, has_head, text)

@@ -64,6 +64,7 @@ def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_u
     seat.sent += len(message.tokens)
     seat.spoke = True
     if len(seat.known) > seat.credit:
+        session.trie.withdraw(result)
         raise PeerError(
             ErrorCode.CREDIT_EXCEEDED,
             "D-6",
