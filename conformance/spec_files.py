@@ -22,7 +22,8 @@ import sys
 from functools import lru_cache
 from pathlib import Path
 
-SPEC = Path(__file__).parents[1] / "SPEC.md"
+_IN_WHEEL = Path(__file__).with_name("SPEC.md")
+SPEC = _IN_WHEEL if _IN_WHEEL.exists() else Path(__file__).parents[1] / "SPEC.md"
 POINTER = re.compile(
     r"^(?P<heading>#+ (?P<title>[^\n]+))\n\n(?:See|Stands in) \[(?P<file>spec/[\w-]+\.md)\]\([^)\n]+\)\.\n", re.M
 )

@@ -11,6 +11,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from dsdpmodels.files._gguf.reader import parts_of
+from dsdpmodels.files._hub.download import read_shard_head
+
 from ._engine_selection import check_target_engine, checked_engine
 from ._head_selection import fetch_head
 from ._memory_check import DEFAULT, check_memory, estimate_from_headers, estimate_from_listing
@@ -143,9 +146,10 @@ def header_check(name: str, judge: Callable[[ModelFiles], object]) -> PreDownloa
 
 
 @contextmanager
-def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFiles]:
+def without_weights(name: str, progress: Progress = quiet, *, all_shards: bool = False) -> Iterator[ModelFiles]:
     """Yield the configuration and tokenizer of a model that :func:`can_be_fetched`, valid only inside the block.
 
+    With ``all_shards``, every shard of a GGUF model has its header, and not only the first.
     Raises ModelError and UnsupportedModel.
     """
     base_name = name.removesuffix(Q4)
@@ -157,6 +161,8 @@ def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFile
                 listing, wanted_files = plan_download(hub, text_only=True)
                 if wanted_files[-1].endswith(".gguf"):
                     files = stack.enter_context(previewed(hub, wanted_files[-1], listing, progress))
+                    for shard in parts_of(Path(wanted_files[-1]))[1:] if all_shards else ():
+                        read_shard_head(hub, shard.as_posix(), listing, files.directory, progress)
         if files is None:
             files = locate_text(base_name, progress)
             files = judged(files) if files.kind == "hf" else files

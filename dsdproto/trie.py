@@ -218,7 +218,7 @@ class DraftTrie:
         return GraftResult(added, 0, revived, self._journal, nodes)
 
     def withdraw(self, result: GraftResult) -> None:
-        """Remove the nodes that the latest :meth:`graft` added, because its proposal was refused (clause E-10)."""
+        """Remove the nodes that the latest :meth:`graft` added, because its proposal was refused (clause E-3)."""
         first_added = self._next_id - result.added - result.revived
         for node_id in result.nodes:
             if node_id is not None and node_id >= first_added and node_id in self._by_id:

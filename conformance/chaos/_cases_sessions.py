@@ -10,10 +10,11 @@ from conformance.chaos._single_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
+from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNKNOWN_KEY, damaged, encode_with
 from conformance.live._kit.leader.serving import MockServer, serve_over
 from conformance.live._kit.sessions import Session, flip_last_bit
 from conformance.reach._responses import outcomes_of
-from conformance.verdict import Failed, Inconclusive, Skipped
+from conformance.verdict import Failed, Inconclusive, Skipped, Wrong
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Contract, End, Error
 
@@ -144,3 +145,26 @@ async def client_reports_completion(t: ChaosCluster) -> None:
             raise Failed("S-10", f"the client misreports a stream with {ending}", wanted, outcome)
         if ending in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
             raise Failed("S-10", f"wrong or no client error for {ending}", ErrorCode.ADVANCE_INVALID.name, outcome)
+
+
+@chaos_case(
+    "client-keeps-no-refused-tokens", "A client reports no token of a BLOCK that it has refused", "E-3", "S-8",
+    role=Role.CLIENT, since="draft-11",
+)  # fmt: skip
+async def client_keeps_no_refused_tokens(t: ChaosCluster) -> None:
+    client, defects = await _client(t), {}
+    for defect in ("position", "tokens", UNKNOWN_KEY, AFTER_FATAL_FRAME):
+        server = await _start_stream(t, client)
+        await _deliver(server, FULL[:1])
+        block = server.block_of(tokens=FULL[1:])
+        if defect not in (UNKNOWN_KEY, AFTER_FATAL_FRAME):
+            block = damaged(block, defect, server.session.model.v)
+        server.peer.judge.wild.add(server.channel)
+        await server.peer.raw(encode_with(defect, block, server.channel), f"defect: {defect}")
+        await server.peer.expect(Error, 0 if defect == AFTER_FATAL_FRAME else server.channel, "E-1")
+        await server.peer.hang_up()
+        defects[server.session.id.hex()] = defect
+    for outcome in outcomes_of(await client.stop(wait=5.0)):
+        if outcome.get("session") in defects and tuple(outcome.get("tokens", ())) not in ((), FULL[:1]):
+            said = f"the client reports tokens of a refused BLOCK ({defects[outcome['session']]})"
+            raise Wrong("E-3", said, FULL[:1], outcome["tokens"])

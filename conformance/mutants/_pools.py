@@ -1,5 +1,5 @@
-"""Mutants (nodes with one injected bug) for the stages of pools (spec/sequences.md). An entry lists name, bug, violated
-clause, the cases `stage/pool-*` that must each detect it, and a patch: module, old, new."""
+"""Mutants (nodes with one injected bug) for pools (spec/sequences.md). An entry lists name, bug, violated
+clause, the cases `*/pool-*` that must each detect it, and a patch: module, old, new."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -9,6 +9,7 @@ from conformance.mutants.patching import Patch
 
 STAGE, STEPS, TABLE = "dsdproto.roles.stage", "dsdproto.roles._steps", "dsdproto._sequences"
 CHECKS, ENGINE = "dsdproto.wire.checks", "dsdpmodels._testmodel.sequences"
+POOL = "dsdproto.roles._pool_stages"
 NO_SHARING = 'raise invalid("SQ-5", "sequences cannot share positions in a seat with `rollback`")'
 FLOOR = "max(start + 1, self.length(each) - rollback)"
 CONTINUES = "last.operations or last.image is not None or not last.runs"
@@ -17,8 +18,9 @@ WINDOW_FULL = 'tenant.unanswered >= UNANSWERED_ROWS:\n            when = f"while
 
 
 def _mutant(name: str, bug: str, clause: str, cases: str, module: str, old: str, new: str, *more: Patch) -> Mutant:
-    role = STARTED if cases.startswith("first-") else "stage"  # Only the adapter starts a stage with layer 0.
-    killers = tuple(f"stage/pool-{case}" for case in cases.split())
+    is_verifier = name.startswith("verifier-")
+    role = STARTED if is_verifier or cases.startswith("first-") else "stage"  # Only the adapter starts these.
+    killers = tuple(f"{'verifier' if is_verifier else 'stage'}/pool-{case}" for case in cases.split())
     return Mutant(f"pool-{name}", bug, clause, role, killers, (Patch(module, old, new), *more))
 
 
@@ -122,6 +124,16 @@ MUTANTS = (
     _mutant("image-no-rows", "accepts an image without rows", "SQ-7", "image-no-rows", CHECKS, "if step.image is not None and step.rows is None:", "if False:", Patch(STEPS, "(image := step.image) is not None", "(image := step.image) and step.runs"), Patch(TABLE, "if step.image is not None and", "if step.image and step.runs and")),
     _mutant("image-tokens", "accepts an image as tokens", "SQ-7", "first-image-tokens", CHECKS, "if step.image is not None and step.rows is None:", "if False:", Patch(STEPS, INPUT_FORM, "False")),
     _mutant("image-needs-tokens", "refuses the rows of an image at layer 0", "SQ-7", "first-image", STEPS, "(first_layer == 0 and step.image is None)", "(first_layer == 0)"),
+    # ------------------------------------------------------------ wide numbers
+    _mutant("16-bit-tokens", "keeps 16 bits of a token id", "SQ-3", "first-tokens", ENGINE, "inputs = step.tokens or", "inputs = [each & 0xFFFF for each in step.tokens or ()] or"),
+    _mutant("16-bit-handles", "keeps 16 bits of a handle", "SQ-4", "random", ENGINE, "        contexts = self._contexts[operation.sequence]\n",
+            "        contexts = self._contexts[operation.sequence]\n        operation = Operation(kind=operation.kind, sequence=operation.sequence, other=operation.other & 0xFFFF, length=operation.length)\n"),
+    # ------------------------------------------------------------ the verifier
+    _mutant("verifier-any-stage", "seats a stage that offers no sequences", "SQ-1", "unfit-stages", POOL, "(offer.sequences or 0) >= self.limits.sequences", "True"),
+    _mutant("verifier-no-window", "sends small passes, and a fifth unanswered one", "SQ-6", "slow-stage", "dsdproto.roles._stage_client", "self._unanswered >= UNANSWERED_ROWS", "self._unanswered > UNANSWERED_ROWS",
+            Patch(POOL, "min(FRAGMENT_BYTES, *", "min(256, *"), Patch(POOL, "fragment, row_bytes, awaited)", "replace(fragment, more=None), row_bytes, 0)")),
+    _mutant("verifier-keeps-state", "continues its sequences on new seats", "SQ-8", "stage-lost", POOL, "if part.told < part.renewed:", "if False:"),
+    _mutant("verifier-no-trial", "offers the target before any pass", "SQ-10", "trial", "dsdproto.roles._pool_head", "        if self._is_trial_running:\n", "        if True:\n            return True\n        if False:\n"),
     # ------------------------------------------------------------ slow links
     Mutant("pool-silent-during-a-frame", "sends nothing while a long frame arrives", "FC-2", "stage", ("stage/alive-during-a-frame",), (Patch("dsdproto.connection", "        self._keep_alive(now)\n", ""),)),
 )  # fmt: skip

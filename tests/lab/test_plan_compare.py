@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import shlex
 from dataclasses import fields, replace
 
@@ -14,10 +15,11 @@ from dsdplab.simulator.plan import ScenarioError, parts
 from dsdplab.simulator.plan.compare import Kind, Layout, Machine, Network, Question, compare, parse_machine
 from dsdplab.simulator.plan.compare._cluster import read_cluster
 from dsdplab.simulator.plan.compare._layouts import Planner
-from dsdplab.simulator.plan.compare._output import commands
+from dsdplab.simulator.plan.compare._output import as_json, as_text, commands
 from dsdplab.simulator.plan.compare._prediction import predict
 from dsdplab.simulator.plan.hardware._catalog import GIB, catalog
 from reference_nodes.cli.main import main, make_parser
+from reference_nodes.cluster.placement.pool_costs import Hop, link_costs
 from tests.support.samples import sampled
 
 DENSE, WITH_HEAD, MIXTURE, SMALL = "qwen3.5-27b", "qwen3.8-27b", "qwen3.5-35b-a3b", "llama-3.1-8b"
@@ -166,7 +168,7 @@ def test_profile_replaces_the_estimate(tmp_path):
     Profile("verifier", "gemma-3-1b", {"threads": 3}, steps, prefill).save(tmp_path / "target.json")
     text = f"ddr4-desktop@{tmp_path / 'target.json'}"
     asked = Question("gemma-3-1b", (parse_machine(text, "gemma-3-1b"),), output=32)
-    prediction = compare(asked).chosen
+    prediction = (comparison := compare(asked)).predictions[comparison.chosen.kind]
     assert (prediction.tokens_per_s, prediction.ttft_s) == pytest.approx((5.0, 5.3), rel=0.03)
     assert commands(asked, prediction.layout) == [(0, "dsdp up --model MODEL --threads 3")]
     with pytest.raises(ScenarioError, match="was measured with gemma-3-1b"):
@@ -190,3 +192,39 @@ def test_cluster_hardware_is_found_in_the_catalog(processor, gpus, hardware, is_
     cluster = read_cluster([{"machine_name": "pc", "host": host}])
     assert cluster.machines == [Machine(hardware, "pc")]
     assert (not cluster.notes) == is_known
+
+
+def test_a_drafter_on_a_cpu_prefills_only_the_end_of_a_long_prompt():
+    found = compare(question(SMALL, "ddr4-desktop", prompt=30_000)).predictions
+    assert found[Kind.LOCAL_DRAFTER].ttft_s == pytest.approx(found[Kind.ALONE].ttft_s, rel=0.05)
+
+
+@pytest.mark.parametrize("failing", [Kind.ALONE, Kind.LOCAL_DRAFTER])
+def test_a_layout_that_fails_is_one_row(failing, monkeypatch):
+    def fail_one(planner, layout):
+        if layout.kind is failing:
+            raise ScenarioError("--machine", "no request finishes")
+        return predict(planner, layout)
+
+    monkeypatch.setattr("dsdplab.simulator.plan.compare._prediction.predict", fail_one)
+    comparison = compare(question(SMALL, "rtx-3090"))
+    assert (
+        len(comparison.predictions) == 1 and as_json(comparison)["impossible"][failing.value] == "no request finishes"
+    )
+    assert re.search(rf"^[* ] {failing.value}[ -]+no request finishes$", as_text(comparison), re.M)
+
+
+def test_thirty_two_machines_get_a_layout_and_more_are_refused():
+    assert len(chosen(question(SMALL, *["cuda:12:360"] * 32)).holders) > 1
+    with pytest.raises(ScenarioError) as error:
+        compare(question(SMALL, *["cuda:12:360"] * 33))
+    assert error.value.path == "--machine"
+
+
+def test_a_pool_pays_for_its_links_what_placement_estimates():
+    def token_s(rtt_s, bits_per_s):
+        planner = Planner(question(DENSE, "rtx-3060", "rtx-3060", network=Network(rtt_s, bits_per_s), pool="always"))
+        links = link_costs([Hop(rtt_s, bits_per_s / 8, bits_per_s / 8)], 4 * planner.model.hidden_size)
+        return 1 / predict(planner, planner.layouts()[Kind.POOL]).tokens_per_s - sum(links)
+
+    assert token_s(0.02, 2e7) == pytest.approx(token_s(0.0002, 9e9), rel=0.02)

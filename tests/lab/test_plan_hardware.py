@@ -52,6 +52,9 @@ def test_manual_has_the_errors_on_the_other_half(capsys):
     assert len(held_out) >= 20 and median(map(abs, errors)) == report["median_held_out_error"] < 0.15
     text = GUIDE.read_text("utf-8")
     assert f"median error is {report['median_held_out_error']:.0%}" in text
+    unified = [row for row in held_out if parse_computer(row["machine"]).is_unified]
+    error = median(abs(row["predicted"] / row["tokens_per_s"] - 1) for row in unified)
+    assert f"unified-memory machines {error:.0%}" in text
     assert re.findall(r"\| ([+-]\d+%) \|", text) == [f"{error:+.0%}" for error in errors[:-4:-1]]
 
 
@@ -69,8 +72,24 @@ def test_experts_in_ram_cost_less_than_layers_in_ram():
     assert max(limits, key=limits.get) is Limit.RAM_BANDWIDTH
 
 
+@pytest.mark.parametrize("name", catalog())
+def test_figures_describe_the_same_hardware_as_a_name(name):
+    named = catalog()[name]
+    texts = name, f"{named.backend}:{named.memory:g}GB:{named.bandwidth:g}:{named.tflops:g}"
+    by_name, by_figures = (roofline_of(Catalog(text, "llama-3.2-1b:Q4_0")).limits(4, 4, 900, 64) for text in texts)
+    assert by_name == by_figures
+
+
+def test_compute_follows_bandwidth_unless_it_is_given():
+    assert parse_computer("cuda:24:936+rtx-3060").gpus[0].tflops == pytest.approx(catalog()["rtx-3090"].tflops, rel=0.5)
+
+
 @pytest.mark.parametrize(
-    "text", ["", "rtx3060", "rtx-3060:", "rtx-3060:0", "m4:-1", "m4:1e9", "m4+rtx-3060", "ddr4-desktop+ryzen-7950x"]
+    "text",
+    [
+        *("", "rtx3060", "rtx-3060:", "rtx-3060:0", "m4:-1", "m4:1e9", "m4+rtx-3060", "ddr4-desktop+ryzen-7950x"),
+        *("cuda", "cuda:24", "cuda:0:900", "cuda:24:0", "cuda:24:900:0", "cuda:9000:900", "metal:24:200+p40"),
+    ],
 )
 def test_invalid_machine_is_refused(text):
     with pytest.raises(ScenarioError):

@@ -17,9 +17,10 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import _model_info
-from dsdpmodels._download import can_be_fetched, obtain
+from dsdpmodels._download import can_be_fetched, obtain, without_weights
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._gguf.reader import parts_of, read_table
 from dsdpmodels.files._hub import download as client
 from dsdpmodels.files._hub.cache import HubName, matching_files, parse_name, pick_gguf
 from dsdpmodels.files.hf_weights import read_weights
@@ -166,6 +167,8 @@ def test_sharded_model(hub: Hub) -> None:
     for number, without in enumerate((names[::2], names[1::2])):
         path = hub.folder / "acme" / "tiny-GGUF" / f"tiny-Q6_K-0000{number + 1}-of-00002.gguf"
         write_gguf(path, without=without, fields=count | {"split.no": np.uint16(number)})
+    with without_weights("acme/tiny-GGUF:Q6_K", all_shards=True) as preview:
+        assert sorted(tensor[0] for shard in parts_of(preview.gguf) for tensor in read_table(shard)[1]) == names
     text = locate_text("acme/tiny-GGUF:Q6_K")
     files = pull("acme/tiny-GGUF:Q6_K")
     assert files.name == "acme/tiny-GGUF:tiny-Q6_K-00001-of-00002.gguf" and vocabulary_of(files) == vocabulary_of(text)

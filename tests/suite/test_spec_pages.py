@@ -131,7 +131,7 @@ def test_extension_fields_are_merged_into_the_message_table(tmp_path: Path) -> N
 def test_links_between_documents_resolve() -> None:
     for path in files():
         for target, mark in re.findall(r"\]\(([\w./-]*)#?([^):]*)\)", path.read_text("utf-8")):
-            text = (path.parent / target if target else path).read_text("utf-8")
+            text = (path.parent / target if target else path).read_bytes().decode(errors="replace")
             assert not mark or mark in map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), (path.name, target, mark)
 
 

@@ -20,9 +20,10 @@ PRIVATE_KEY, PRIVATE_CODE = 254, 0xC000
 _DAMAGE: dict[str, Callable[[Any, int], Any]] = {
     **dict.fromkeys(("round", "view", "position", "job", "last", "seed"), lambda value, _: value + 1),
     **dict.fromkeys(("height", "accepted", "ref"), lambda value, _: value + 200),
-    **dict.fromkeys(("base", "digest", "profile", "vocabulary_digest"), lambda value, _: flip_last_bit(value)),
+    **dict.fromkeys(("base", "digest", "profile", "vocabulary_digest"), lambda x, _: flip_last_bit(x or bytes(32))),
     **dict.fromkeys(("method", "commit_profile"), lambda *_: PRIVATE_CODE),
     "tokens": lambda value, vocabulary: (*value[:-1], vocabulary),
+    "vocabulary_size": lambda value, _: value + 1,
     "committed": lambda *_: 0,
     "token": lambda _, vocabulary: vocabulary,
     "finish": lambda value, _: int(Finish.LENGTH) if value is None else None,

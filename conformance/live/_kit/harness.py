@@ -184,6 +184,8 @@ class LiveHarness:
         self.nursery = nursery
         self.peers: list[Peer] = []
         self.rng = trial.dice(f"{trial.source}/live")
+        self.new_identity: Callable[[str, tuple[Role, ...], dict[str, Any]], Awaitable[Identity]] | None = None
+        """If set, gives each new peer its identity from its name, roles and HELLO, so that it can have a past."""
         self._own: Model | None = None
         self._kept: list[trio.Lock] = []
         self._place: tuple[str, int] | None = None
@@ -219,7 +221,8 @@ class LiveHarness:
         """
         roles = roles or (NEIGHBOURS[self.role],)
         name = self._name(name, roles)
-        identity = identity or self.identity(name)
+        if identity is None:
+            identity = await self.new_identity(name, roles, hello) if self.new_identity else self.identity(name)
         stream = await self._dialed(identity, alpn, narrow)
         return await self._met(stream, identity, roles, name, models, greet, hello, dialer=True)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dsdplab.simulator.plan.loader import FILES
-from dsdplab.simulator.plan.parts import Acceptance, Affine, Device, Link, Table, Workload
+from dsdplab.simulator.plan.parts import Acceptance, Affine, Catalog, Device, Link, Table, Workload
 from dsdplab.simulator.plan.schema import Amount, Number, Period, ScenarioError, nearest, read
 from dsdpmodels.files._text import TextError, read_text
 
@@ -125,10 +125,10 @@ def _check(spec: DeploymentSpec) -> None:
             raise ScenarioError(f"machine.{machine.name}", "two entries have this name; machine names must be unique")
         for key in ("target", "drafter"):
             device = getattr(machine, key)
-            if device and not isinstance(spec.device.get(device), Affine | Table):
+            if device and not isinstance(spec.device.get(device), Affine | Table | Catalog):
                 known = list(spec.device)
                 text = (
-                    f"no device {device!r} of kind 'affine' or 'table'; "
+                    f"no device {device!r} of kind 'affine', 'table' or 'catalog'; "
                     f"there are {', '.join(known)}{nearest(device, known)}"
                 )
                 raise ScenarioError(f"machine.{machine.name}.{key}", text)

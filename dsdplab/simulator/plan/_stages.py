@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from statistics import fmean
 from typing import Any
 
@@ -10,6 +11,7 @@ from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan._transit import retransmit_of
 from dsdplab.simulator.plan.parts import Link, Stages
 from dsdplab.simulator.plan.sizes import SEGMENT
+from reference_nodes.cluster.placement.pool_costs import Hop, link_costs
 
 
 def stage_link(links: Sequence[Link], hidden_size: int) -> dict[str, Any]:
@@ -23,6 +25,11 @@ def stage_link(links: Sequence[Link], hidden_size: int) -> dict[str, Any]:
     bit_s = fmean([1 / link.bandwidth if link.bandwidth else 0.0 for link in links] or [0.0])
     rtt = fmean([*map(round_trip_s, links)] or [0.0])
     return {"rtt": rtt, "bandwidth": 1 / bit_s if bit_s else 0.0, "row_bytes": row_bytes}
+
+
+def equal_hops(count: int, rtt_s: float, bits_per_s: float) -> list[Hop]:
+    """Return the links to ``count`` stages on one network. A bandwidth of 0 is unlimited."""
+    return [Hop(rtt_s, bits_per_s / 8 or inf, bits_per_s / 8 or inf)] * count
 
 
 class StagedDevice:
@@ -40,11 +47,9 @@ class StagedDevice:
         self._stages = stages
         self._pooled = given.pooled
         self._micro_batch = given.micro_batch
-        others = len(stages) - 1
-        self._hops_s = others * (given.per_hop + given.rtt)
-        transfers = max(0, 2 * others - given.pooled)
-        self._row_s = transfers * 8.0 * given.row_bytes / given.bandwidth if given.bandwidth else 0.0
-        self._link_row_s = self._row_s * others / max(1, transfers)
+        hops = equal_hops(len(stages) - 1, given.rtt, given.bandwidth)
+        self._hops_s, sent_s, received_s = link_costs(hops, given.row_bytes, given.per_hop, pooled=given.pooled)
+        self._row_s, self._link_row_s = sent_s + received_s, max(sent_s, received_s)
         """Seconds per row on the busier direction of the verifier's link."""
 
     def seconds(

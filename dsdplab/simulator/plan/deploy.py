@@ -189,11 +189,11 @@ def _stages(spec: DeploymentSpec, choice: Choice) -> dict[str, Any]:
     devices: dict[str, Any] = {}
     for number, (name, (_, first, last)) in enumerate(zip(names, choice.cuts)):
         device, share = plain(spec.device[by_name[name].target]), (last - first) / spec.model.layers
-        times = (
-            ("scale",)
-            if device["kind"] == "table"
-            else ("base", "per_row", "per_session", "per_context", "per_prefill")
-        )
+        if device["kind"] == "catalog":
+            devices[f"stage-{number}"] = device | {"layers": [first, last]}
+            continue
+        is_table = device["kind"] == "table"
+        times = ("scale",) if is_table else ("base", "per_row", "per_session", "per_context", "per_prefill")
         devices[f"stage-{number}"] = device | {key: device[key] * share for key in times}
     # All rows pass through the first machine. Those of one group need no link, and then have no delay.
     head = names[0]

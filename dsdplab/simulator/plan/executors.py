@@ -11,6 +11,7 @@ from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan._shared_prefill import SharedPrefill
 from dsdplab.simulator.plan.forwards import DraftTimer as Drafting
 from dsdplab.simulator.plan.forwards import VerifyTimer as Verifying
+from dsdplab.simulator.plan.hardware._roofline import CatalogDevice
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.oracle import DraftOracle, walk
@@ -154,12 +155,13 @@ class VerifyExecutor:
 
 
 class DraftExecutor:
-    """One drafter's device."""
+    """One drafter's device. On a CPU it leaves out ``ExpandItem.skipped``, as a node does."""
 
     def __init__(
         self, device: DeviceModel, oracle: DraftOracle, luck: Callable[[], float], meter: Meter, name: str = ""
     ) -> None:
         self._forwards, self._oracle = Drafting(device, luck, meter, name), oracle
+        self._skips_context = isinstance(device, CatalogDevice) and device.is_cpu
         self._texts: dict[Hashable, tuple[int, ...]] = {}
         """by session: what was computed of it last"""
         self._known: set[Hashable] = set()
@@ -181,10 +183,11 @@ class DraftExecutor:
             texts[other] = texts.get(source, ())[:length]
         context = prompt = 0
         for item in work.expand:
-            context += len(item.prefix)
+            length = len(item.prefix) - len(item.skipped) * self._skips_context
+            context += length
             if item.session not in known:
                 known.add(item.session)
-                prompt += max(0, len(item.prefix) - 1 - common(texts.get(item.session, ()), item.prefix))
+                prompt += min(length, max(0, len(item.prefix) - 1 - common(texts.get(item.session, ()), item.prefix)))
             texts[item.session] = item.prefix
         forward, took = self._forwards.seconds(len(children), rows, context, prompt)
         return DraftDone(children, forward), took

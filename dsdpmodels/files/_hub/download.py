@@ -10,6 +10,7 @@ import hashlib
 import logging
 import os
 import shutil
+import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from dsdpmodels.files._digest_cache import note
 from dsdpmodels.files._embedding import EmbeddingOnly, is_embedding
 from dsdpmodels.files._gguf.config import config_of
 from dsdpmodels.files._gguf.conversion_cache import describe_into, is_described
+from dsdpmodels.files._gguf.reader import read_table
 from dsdpmodels.files._heads import HeadOnly, head_file
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.gguf_files import GgufFile, Progress
@@ -231,16 +233,34 @@ def temporary_download(name: HubName, commit: str, sha256: str, folder: Path, pr
             remove(part)
 
 
-def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> GgufFile:
-    """Download only the header of a .gguf file into a sparse file in `folder`, and parse it."""
+def _sparse_heads(name: HubName, file: str, listing: Listing, head: Path, progress: Progress) -> Iterator[int]:
+    """Write ever longer starts of a file to the sparse file `head`, and yield the bytes that were asked for."""
     remote = Remote(name, file, listing.commit, listing.sizes[file])
-    size, head = remote.known_size(), folder / Path(file).name
+    size = remote.known_size()
     for count in HEADS:
         end = min(count, size)
         remove(head)
         with head.open("wb") as out:
             remote.read(out, end, DownloadProgress(progress, end).show, or_all=True)
             extend(out, size)
+        yield count
+
+
+def read_shard_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> None:
+    """Download only the tensor table of a later shard into a sparse file in `folder`. Raises ModelError."""
+    head = folder / Path(file).name
+    for count in _sparse_heads(name, file, listing, head, progress) if file in listing.sizes else ():
+        with suppress(ValueError, struct.error):
+            if read_table(head)[2] <= count:
+                return
+    raise ModelError(f"{name}: the shard {file} is missing or damaged; choose another quantization or repository")
+
+
+def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress: Progress) -> GgufFile:
+    """Download only the header of a .gguf file into a sparse file in `folder`, and parse it."""
+    head = folder / Path(file).name
+    for count in _sparse_heads(name, file, listing, head, progress):
+        size = head.stat().st_size
         if found := head_file(head):
             raise HeadOnly(name, found)
         try:

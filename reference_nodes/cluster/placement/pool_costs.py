@@ -38,6 +38,29 @@ class Hop(NamedTuple):
     from_stage_bytes_per_s: float
 
 
+class LinkCosts(NamedTuple):
+    """What the links of a pool add to a pass."""
+
+    latency_s: float
+    sent_s: float
+    """per row, from the verifier to its stages"""
+    received_s: float
+    """per row, from the stages to the verifier"""
+
+
+def link_costs(
+    hops: Iterable[Hop], row_bytes: int, overhead_s: float = HOP_OVERHEAD_S, *, pooled: bool = True
+) -> LinkCosts:
+    """Return the costs of a verifier's links to its stages, in layer order. A pool's first stage gets only tokens."""
+    latency_s = sent_s = received_s = 0.0
+    for number, hop in enumerate(hops):
+        latency_s += overhead_s + hop.rtt_s
+        received_s += row_bytes / hop.from_stage_bytes_per_s
+        if number or not pooled:
+            sent_s += row_bytes / hop.to_stage_bytes_per_s
+    return LinkCosts(latency_s, sent_s, received_s)
+
+
 class PoolCosts:
     """Cost estimates for pools of these machines, for a model with ``layers`` layers."""
 
@@ -84,13 +107,8 @@ class PoolCosts:
             return inf
         compute_s = self.compute_seconds(layout, scales)
         *stages, verifier = sorted(layout, key=lambda name: layout[name][0])
-        latency_s = sent_s = received_s = 0.0
-        for stage in stages:
-            hop = self.hop(verifier, stage) or Hop(DEFAULT_RTT_S, inf, inf)
-            latency_s += HOP_OVERHEAD_S + hop.rtt_s
-            received_s += self._row_bytes / hop.from_stage_bytes_per_s
-            if layout[stage][0]:  # The first stage gets tokens instead of rows.
-                sent_s += self._row_bytes / hop.to_stage_bytes_per_s
+        hops = [self.hop(verifier, stage) or Hop(DEFAULT_RTT_S, inf, inf) for stage in stages]
+        latency_s, sent_s, received_s = link_costs(hops, self._row_bytes)
         wait_s = max(0.0, max(sent_s, received_s) - compute_s / PREFILL_SPEEDUP)
         response_passes = RESPONSE_TOKENS + PROMPT_TOKENS / PREFILL_SPEEDUP
         return compute_s + latency_s + sent_s + received_s + PROMPT_TOKENS * wait_s / response_passes

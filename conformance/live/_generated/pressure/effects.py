@@ -1,4 +1,4 @@
-"""A refused message has no effect (clause E-10).
+"""A refused message has no effect (clause E-3).
 
 A situation prepares a valid message that would have a visible effect. The case sends it with one defect after another,
 each time in a new situation. It then looks at what all the node's peers have received, and probes the node's state.
@@ -16,28 +16,34 @@ import trio
 from conformance._formatting import name_of
 from conformance.live._kit.client import open_stream, quorum_session, resume, run_stream, solo_session
 from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNCHANGED, UNKNOWN_KEY, damaged, encode_with
-from conformance.live._kit.dimensions import WITH_VOTERS, register
+from conformance.live._kit.dimensions import WITH_VOTERS, filler, max_tokens_per_message, register
 from conformance.live._kit.drafter import mock_drafter, silent
 from conformance.live._kit.harness import LiveHarness
 from conformance.live._kit.head import chain, reservation_for, reserve_stage
 from conformance.live._kit.leader.drafting import attach, attach_of
 from conformance.live._kit.leader.serving import RESUME_TIMEOUT_S, serve_resumable
 from conformance.live._kit.leader.verifying import assign
-from conformance.live._kit.leader.voting import make_group
+from conformance.live._kit.leader.voting import Group, make_group
 from conformance.live._kit.links import BURST_FRAMES, refused_hello
 from conformance.live._kit.peer import Peer, described
-from conformance.live._kit.quorum import enlist_voter, enlist_with_log, lock_voters, open_group, start_group
+from conformance.live._kit.quorum import enlist_voter, enlist_with_log, error_of, lock_voters, open_group, start_group
+from conformance.live._kit.sessions import flip_last_bit
 from conformance.live._kit.stepping import start_stepped_session
 from conformance.live._kit.verifier import MockVerifier, mock_verifier
 from conformance.live._kit.voter import Log
 from conformance.verdict import Failed, Wrong
 from dsdproto.registry import MAX_NODES, DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
+from dsdproto.wire.codec import encode_message
 
 SETTLE_S = 0.05
 """Time for an effect to reach another link."""
+MAX_CONTEXT = 1 << 17
+"""Longer contexts are not filled."""
 MAX_SESSIONS = 280
 """More than the nodes that we know can hold."""
+MAX_CONCURRENT = 7
+"""Few enough to leave room for other cases."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +59,9 @@ class Situation:
     """Checks that the node's state is unchanged."""
     channel: int | None = None
     variants: Mapping[str, Any] = field(default_factory=dict)
-    """Invalid messages that no single field makes, or whose other fields must follow, by the name of the defect."""
+    """Invalid messages that no single field makes, by the name of the defect. None if this node admits no such one."""
+    go_on: Callable[[], object] = lambda: None
+    """Lets the other peers continue after the refusal, so that a delayed effect shows too."""
 
     def with_defect(self, defect: str) -> Any:
         if defect in (UNKNOWN_KEY, AFTER_FATAL_FRAME, UNCHANGED):
@@ -66,15 +74,22 @@ Setup = Callable[[LiveHarness], Awaitable[Situation]]
 # ---------------------------------------------------------------- workers
 
 
+async def _too_long(t: LiveHarness, peer: Peer, message: m.Assign | m.Attach) -> dict[str, Any]:
+    length = await t.max_context()
+    if length > min(MAX_CONTEXT, max_tokens_per_message(peer)):
+        return {"too-long": None}
+    return {"too-long": replace(message, contract=replace(message.contract, prompt=filler(length)))}
+
+
 async def _assign(t: LiveHarness) -> Situation:
     peer, session = await t.connect(), await t.session(max_tokens=1)
     message = m.Assign(session=session.id, contract=session.contract, committed=(), model=session.model.name)
-    ended = {"ended": replace(message, committed=(5,))}
+    variants = {"ended": replace(message, committed=(5,))} | await _too_long(t, peer, message)
 
     async def probe() -> None:
         await (await assign(await t.connect(), session)).ask()
 
-    return Situation(peer, message, session.model.v, {peer: m.Assigned}, probe, variants=ended)
+    return Situation(peer, message, session.model.v, {peer: m.Assigned}, probe, variants=variants)
 
 
 async def _verify(t: LiveHarness) -> Situation:
@@ -91,7 +106,8 @@ async def _verify(t: LiveHarness) -> Situation:
 
 async def _attach(t: LiveHarness) -> Situation:
     peer, session = await t.connect(), await t.session()
-    return Situation(peer, attach_of(session), session.model.v, {peer: (m.Attached, m.Propose)})
+    message, effects = attach_of(session), {peer: (m.Attached, m.Propose)}
+    return Situation(peer, message, session.model.v, effects, variants=await _too_long(t, peer, message))
 
 
 async def _advance(t: LiveHarness) -> Situation:
@@ -130,7 +146,7 @@ async def _stream(t: LiveHarness, *, ends: bool) -> Situation:
         server.peer = server.voter
         server.channel, asked = await server.peer.opening(m.Resume, "Q-53", within=RESUME_TIMEOUT_S)
         held = server.session.position, server.session.digest
-        t.trial.expect("E-10", "RESUME names another prefix than before", held, (asked.position, asked.digest))
+        t.trial.expect("E-3", "RESUME names another prefix than before", held, (asked.position, asked.digest))
         await server.start()
         await server.send_all()
         await server.peer.alive("H-2")
@@ -152,21 +168,35 @@ async def _first_enlist(t: LiveHarness) -> Situation:
     return Situation(peer, group.enlist_of(0), group.session.model.v, {peer: m.Enlisted}, probe)
 
 
+def _rival_enlist(group: Group, peer: Peer, view: int, probe: Callable[[], Awaitable[object]]) -> Situation:
+    """It names another target, which a client that resumes must not see."""
+    model = group.session.model
+    message = group.enlist_of(view, model=f"{model.name},e=1", profile=flip_last_bit(model.profile))
+
+    async def probe_all() -> None:
+        await (await resume(group.t, group, group.session.prompt)).started()
+        await probe()
+
+    return Situation(peer, message, model.v, {peer: m.Enlisted}, probe_all)
+
+
 async def _enlist_beside(t: LiveHarness, *, view: int) -> Situation:
     """The channel of view 0 is open, and must remain so."""
     group, leader, log = await enlist_with_log(t)
-    peer = await group.link(view) if view else leader.peer
-    probe = partial(leader.prepare, log, (5,))
-    return Situation(peer, group.enlist_of(view), group.session.model.v, {peer: m.Enlisted}, probe)
+    return _rival_enlist(
+        group, await group.link(view) if view else leader.peer, view, partial(leader.prepare, log, (5,))
+    )
 
 
-async def _later_enlist(t: LiveHarness) -> Situation:
-    """A voter that has promised view 5 would refuse view 3."""
+async def _later_enlist(t: LiveHarness, *, is_stale: bool = False) -> Situation:
+    """A voter that has promised view 5 would refuse view 3. One that has promised view 3 refuses view 2."""
     group, leader, _ = await enlist_with_log(t)
     await leader.dismiss(int(DismissReason.RESIGNED))
     await leader.peer.alive("H-2")
-    peer, probe = await group.link(5), partial(group.lead, 3, peer=leader.peer)
-    return Situation(peer, group.enlist_of(5), group.session.model.v, {peer: m.Enlisted}, probe)
+    if is_stale:
+        await group.lead(3, peer=leader.peer)
+        return _rival_enlist(group, await group.link(2), 2, trio.lowlevel.checkpoint)
+    return _rival_enlist(group, await group.link(5), 5, partial(group.lead, 3, peer=leader.peer))
 
 
 async def _ledger(t: LiveHarness, *, commits: bool) -> Situation:
@@ -268,12 +298,12 @@ async def _verdict(t: LiveHarness, *, ends: bool) -> Situation:
 
     async def probe() -> None:
         if any(each.session.position > session.position for each in drafter.seats):
-            raise Wrong("E-10", "ADVANCE announces the tokens of a refused VERDICT")
+            raise Wrong("E-3", "ADVANCE announces the tokens of a refused VERDICT")
         await verifier.peer.hang_up()
         before, successor = tuple(session.committed), await mock_verifier(t, model)
         await stream.finish()
         committed = [each.committed for each in successor.assigns[:1]]
-        t.trial.expect("E-10", "the next ASSIGN has the tokens of a refused VERDICT", [before], committed)
+        t.trial.expect("E-3", "the next ASSIGN has the tokens of a refused VERDICT", [before], committed)
 
     variants = {"token": replace(message, token=model.v, digest=session.digest_of((*session.tokens, model.v))[:16])}
     return Situation(verifier.peer, message, model.v, {stream.peer: (m.Block, m.End)}, probe, channel, variants)
@@ -294,7 +324,7 @@ async def _propose(t: LiveHarness) -> Situation:
     async def probe() -> None:
         await stepped.release()
         if marker in (request := stepped.verifier.requests[-1]).tokens:
-            raise Wrong("E-10", "VERIFY has the tokens of a refused PROPOSE", "none of them", described(request))
+            raise Wrong("E-3", "VERIFY has the tokens of a refused PROPOSE", "none of them", described(request))
 
     return Situation(drafts.peer, message, session.model.v, {}, probe, drafts.channel, variants)
 
@@ -310,12 +340,12 @@ async def _enlisted(t: LiveHarness) -> Situation:
 
 async def _vote(t: LiveHarness) -> Situation:
     await lock_voters(t)
-    await mock_verifier(t, t.own_model(), allowed=1)
+    verifier = await mock_verifier(t, t.own_model(), allowed=1)
     stream, voter, other = await open_group(t, quorum_session(t))
     prepare = await voter.wait_for_prepare(1, "Q-33")
     message = m.Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
     effects: dict[Peer, type] = {stream.peer: m.Block, voter.peer: m.Commit, other.peer: m.Commit}
-    return Situation(voter.peer, message, 0, effects, channel=voter.channel)
+    return Situation(voter.peer, message, 0, effects, channel=voter.channel, go_on=verifier.allow)
 
 
 # ---------------------------------------------------------------- the checks
@@ -347,18 +377,21 @@ async def no_effect(t: LiveHarness, *, setup: Setup, defects: Sequence[str]) -> 
         t.forget_own_model()
         earlier = len(t.peers)
         situation = await setup(t)
+        if situation.with_defect(defect) is None:
+            continue
         seen = {peer: len(peer.arrivals) for peer in situation.effects}
         subject = f"{name_of(type(situation.message))} ({defect})"
         try:
             channel = await _send(situation, defect)
             if not isinstance(situation.message, m.End):  # A client refuses END silently (clause S-10).
                 await _wait_for_error(situation.peer, channel)
+            situation.go_on()
             await trio.sleep(SETTLE_S)
             for peer, kinds in situation.effects.items():
                 for arrival in peer.arrivals[seen[peer] :]:
                     if isinstance(arrival.message, kinds):
                         said = f"a refused {subject} has an effect on {peer.name}"
-                        raise Wrong("E-10", said, "none", described(arrival.message))
+                        raise Wrong("E-3", said, "none", described(arrival.message))
             await situation.probe()
         except Failed:
             t.trial.note(f"the invalid message was {subject}")
@@ -373,14 +406,48 @@ async def no_capacity(t: LiveHarness, *, setup: Setup, defects: Sequence[str]) -
     situation = await setup(t)
     for defect in defects:
         message = situation.with_defect(defect)
+        for _ in range(MAX_SESSIONS // BURST_FRAMES if message else 0):
+            peer = await t.connect()
+            for _ in range(BURST_FRAMES):
+                peer.judge.wild.add(channel := peer.channel())
+                frame = encode_with(defect, replace(message, session=t.rng.randbytes(16)), channel)
+                await peer.raw(frame, f"defect: {defect}")
+                await peer.expect(m.Error, channel, "E-1")
+            await peer.hang_up()
+        await t.happy_path()
+
+
+async def capacity_returns(t: LiveHarness, *, setup: Setup, closing: Any) -> None:
+    """End more sessions than a node has room for in each possible way, one directly after the other."""
+    situation = await setup(t)
+    for ending in (closing, error_of(ErrorCode.COMPUTE_FAILED), UNKNOWN_KEY, None):
+        per_link = MAX_CONCURRENT if ending is None else BURST_FRAMES // 2
+        for _ in range(MAX_SESSIONS // per_link):
+            peer, frames = await t.connect(), b""
+            for channel in [peer.channel() for _ in range(min(per_link, (await t.hello()).limits.max_channels))]:
+                peer.judge.wild.add(channel)
+                frames += encode_message(channel, replace(situation.message, session=t.rng.randbytes(16)))
+                if ending is not None:
+                    is_refused = ending == UNKNOWN_KEY
+                    frames += encode_with(ending, closing, channel) if is_refused else encode_message(channel, ending)
+            await peer.raw(frames, "sessions that end at once")
+            await peer.alive("H-2")
+            await peer.hang_up()
+        await trio.sleep(SETTLE_S)
+        await t.happy_path()
+
+
+async def busy_capacity_returns(t: LiveHarness) -> None:
+    """Like :func:`capacity_returns`, for sessions that end while their verdict is due."""
+    session = await t.session()
+    for ending in (m.Release(), error_of(ErrorCode.COMPUTE_FAILED)):
         for _ in range(MAX_SESSIONS // BURST_FRAMES):
             peer = await t.connect()
-            channels = [peer.channel() for _ in range(min(BURST_FRAMES, (await t.hello()).limits.max_channels))]
-            peer.judge.wild.update(channels)
-            frames = [encode_with(defect, replace(message, session=t.rng.randbytes(16)), each) for each in channels]
-            await peer.raw(b"".join(frames), f"defect: {defect}")
-            for channel in channels:
-                await peer.expect(m.Error, channel, "E-1")
+            for _ in range(BURST_FRAMES):
+                work = await assign(peer, replace(session, id=t.rng.randbytes(16)))
+                peer.judge.wild.add(work.channel)
+                frames = encode_message(work.channel, work.request()) + encode_message(work.channel, ending)
+                await peer.raw(frames, "a session that ends in its first round")
             await peer.hang_up()
         await t.happy_path()
 
@@ -392,15 +459,15 @@ async def refused_handshake(t: LiveHarness) -> None:
     await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=bytes(16), **same)
     await refused_hello(t, "C-7", ErrorCode.VERSION_UNSUPPORTED, version_min=0xFFF0, version_max=0xFFF0, **same)
     await trio.sleep(SETTLE_S)
-    await peer.alive("E-10")
+    await peer.alive("E-3")
 
 
-_CONTRACT = "contract.sampling.method contract.vocabulary_digest"
+_CONTRACT = "contract.sampling.method contract.vocabulary_digest contract.vocabulary_size"
 _OTHER_LEDGER = "contract.sampling.seed group committed"
 SITUATIONS = (  # Columns: role under test, case name, setup, defects besides those that every message can have.
-    (Role.VERIFIER, "assign", _assign, f"{_CONTRACT} model ended"),
+    (Role.VERIFIER, "assign", _assign, f"{_CONTRACT} contract.model contract.profile model ended too-long"),
     (Role.VERIFIER, "verify", _verify, "round position base tokens"),
-    (Role.DRAFTER, "attach", _attach, _CONTRACT),
+    (Role.DRAFTER, "attach", _attach, f"{_CONTRACT} too-long"),
     (Role.DRAFTER, "advance", _advance, "position ref tokens"),
     (Role.STAGE, "seat", _seat, "model last max_context"),
     (Role.STAGE, "rows", _rows, "job"),
@@ -410,10 +477,11 @@ SITUATIONS = (  # Columns: role under test, case name, setup, defects besides th
     (Role.VOTER, "repeated-enlist", partial(_enlist_beside, view=0), _OTHER_LEDGER),
     (Role.VOTER, "rival-enlist", partial(_enlist_beside, view=2), f"{UNCHANGED} view"),
     (Role.VOTER, "later-enlist", _later_enlist, f"view {_OTHER_LEDGER}"),
+    (Role.VOTER, "stale-enlist", partial(_later_enlist, is_stale=True), UNCHANGED),
     (Role.VOTER, "prepare", partial(_ledger, commits=False), "view position base tokens digest"),
     (Role.VOTER, "commit", partial(_ledger, commits=True), "view position digest"),
     (Role.VOTER, "dismiss", _dismiss, ""),
-    (Role.LEADER, "open", _open, "contract.sampling.method contract.commit_profile"),
+    (Role.LEADER, "open", _open, f"{_CONTRACT} contract.model contract.commit_profile"),
     (Role.LEADER, "second-open", _second_open, UNCHANGED),
     (Role.LEADER, "first-assigned", partial(_assigned, replaces=False), "profile"),
     (Role.LEADER, "later-assigned", partial(_assigned, replaces=True), "model profile"),
@@ -431,9 +499,19 @@ for _role, _name, _setup, _fields in SITUATIONS:
     _defects = [*_fields.split(), UNKNOWN_KEY, *([] if _name in _ON_ONE_LINK else [AFTER_FATAL_FRAME])]
     _options = WITH_VOTERS if _name in ("enlisted", "vote") else {"extension": "quorum" * (_role is Role.CLIENT)}
     _title = f"A refused message has no effect ({_name.replace('-', ' ')})"
-    _register(_role, _name, _title, "E-10", partial(no_effect, setup=_setup, defects=_defects), **_options)
+    _register(_role, _name, _title, "E-3", partial(no_effect, setup=_setup, defects=_defects), **_options)
     if _setup in (_assign, _attach, _open):
         _check = partial(no_capacity, setup=_setup, defects=_fields.split())
-        _register(_role, f"{_name}-capacity", "Refused sessions take no capacity", "E-10", _check, timeout=120.0)
+        _register(_role, f"{_name}-capacity", "Refused sessions take no capacity", "E-3", _check, timeout=120.0)
+for _role, _setup, _closing, _clause in (
+    (Role.VERIFIER, _assign, m.Release(), "V-12"),
+    (Role.DRAFTER, _attach, m.Detach(reason=0), "D-2"),
+    (Role.LEADER, _open, m.Close(), "L-13"),
+):
+    _check = partial(capacity_returns, setup=_setup, closing=_closing)
+    _register(_role, "ended-capacity", "Ended sessions take no capacity", f"{_clause} CH-8", _check, timeout=120.0)
+_register(
+    Role.VERIFIER, "busy-capacity", "Sessions that end in a round take no capacity", "V-12", busy_capacity_returns
+)
 for _role in Role:
-    _register(_role, "hello", "A refused HELLO has no effect", "E-10 C-14", refused_handshake)
+    _register(_role, "hello", "A refused HELLO has no effect", "E-3 C-14", refused_handshake)

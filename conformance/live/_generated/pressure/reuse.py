@@ -22,7 +22,7 @@ from conformance.live._kit.leader.drafting import attach
 from conformance.live._kit.leader.serving import serve_over
 from conformance.live._kit.leader.verifying import assign
 from conformance.live._kit.leader.voting import make_group
-from conformance.live._kit.links import BEAT_MS, FATAL_FRAME, MAX_SLOWDOWN
+from conformance.live._kit.links import BEAT_MS, BURST_FRAMES, FATAL_FRAME, MAX_SLOWDOWN
 from conformance.live._kit.peer import Peer
 from conformance.live._kit.quorum import disconnect, enlist_voter, error_of
 from conformance.live._kit.sessions import Model, Session, make_session
@@ -30,8 +30,10 @@ from conformance.live._kit.verifier import MockVerifier, mock_verifier
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
+from dsdproto.wire.codec import encode_message
 
 Step = Callable[[], Awaitable[object]]
+ALLOWANCE_LINKS = 5
 MAX_TOKENS = 200
 
 
@@ -277,6 +279,17 @@ async def foreign_pong(t: LiveHarness) -> None:
         await pinged.hang_up()
 
 
+async def flood_allowance(t: LiveHarness) -> None:
+    """Each link of a node has its own allowance, whether or not the node has restarted in between."""
+    peer = await t.connect(Role.DRAFTER)
+    for restarted in (*[False] * ALLOWANCE_LINKS, *[True] * ALLOWANCE_LINKS):
+        await peer.raw(encode_message(0, m.StatusRequest()) * BURST_FRAMES, "a burst that every link may carry")
+        for _ in range(BURST_FRAMES):
+            await peer.expect(m.Status, 0, "C-11")
+        await peer.hang_up()
+        peer = await t.connect(Role.DRAFTER, **_like(peer, same_node=True, restarted=restarted))
+
+
 SCENARIOS = (  # Columns: role under test, the peer's role, how a job starts.
     (Role.CLIENT, Role.LEADER, Scenario.client),
     (Role.VERIFIER, Role.LEADER, Scenario.verifier),
@@ -306,3 +319,4 @@ for _role, _peer, _start in SCENARIOS:
             _register(_role, f"{_peer.name.lower()}-{_name}", _title, _clauses, _check)
 for _role in Role:
     _register(_role, "ping-sequence", "A PONG for a PING of another link is refused", "H-2", foreign_pong)
+    _register(_role, "flood-allowance", "A new link begins with a full flood allowance", "C-11", flood_allowance)

@@ -1,4 +1,4 @@
-"""A peer stops reading while the node has much to send to it (clause C-19).
+"""A peer stops reading while the node has much to send to it (clause H-2).
 
 The link buffers only tens of kilobytes. A scenario fills it, and then causes messages that must not get lost.
 """
@@ -269,7 +269,7 @@ async def _resume(t: LiveHarness, scenario: Scenario, filled: trio.Event) -> Non
         with trio.move_on_after(t.trial.seconds()):
             await filled.wait()
         for _ in range(STATUS_REQUESTS):
-            await peer.expect(m.Status, 0, "C-19")
+            await peer.expect(m.Status, 0, "H-2")
         await scenario.resumed()
     except Failed:
         if not peer.ended:
@@ -301,7 +301,7 @@ async def stall(t: LiveHarness, *, setup: Callable[..., Awaitable[Scenario]], en
     except Failed as failure:
         if not failure.finding.timed:
             raise
-        raise Silence("C-19", f"while one peer does not read: {failure.finding.said}") from failure
+        raise Silence("H-2", f"while one peer does not read: {failure.finding.said}") from failure
     is_silent.set()
     if ending == "reads-again":
         await _resume(t, scenario, filled)
@@ -337,7 +337,7 @@ for _role, _peer, _setup, _is_exclusive in SCENARIOS:
             _role,
             f"{_peer.name.lower()}-{_ending}",
             f"A {_peer.name.lower()} stops reading, and then {_ending.replace('-', ' ')}",
-            "C-19 H-3" if _ending == "falls-silent" else "C-19",
+            "H-2 H-3" if _ending == "falls-silent" else "H-2",
             partial(stall, setup=_setup, ending=_ending),
             since="draft-11",
             **(WITH_VOTERS if _peer is Role.VOTER else {}),

@@ -73,7 +73,7 @@ def as_json(comparison: Comparison, notes: Sequence[str] = ()) -> dict[str, Any]
 
     return {
         "question": asdict(comparison.question),
-        "chosen": comparison.chosen.layout.kind.value,
+        "chosen": comparison.chosen.kind.value,
         "fastest": comparison.fastest.layout.kind.value,
         "predictions": [entry(each) for each in comparison.predictions.values()],
         "impossible": {kind.value: why for kind, why in comparison.impossible.items()},
@@ -97,16 +97,19 @@ def as_text(comparison: Comparison, notes: Sequence[str] = ()) -> str:
         f"  {'simulated':<16}{'first token':>12}{'tokens/s':>10}{'in total':>10}  limited by",
     ]
     for kind in Kind:
+        name = f"{'*' if kind is chosen.kind else ' '} {kind.value:<16}"
         if (each := comparison.predictions.get(kind)) is None:
-            lines.append(f"  {kind.value:<16}{'-':>12}{'-':>10}{'-':>10}  {comparison.impossible[kind]}")
+            lines.append(f"{name}{'-':>12}{'-':>10}{'-':>10}  {comparison.impossible[kind]}")
             continue
         figures = f"{each.ttft_s:>10.2f} s{each.tokens_per_s:>10.1f}{each.total_tokens_per_s:>10.1f}"
         limits = f"{each.decode_limit}; first token: {each.prefill_limit}"
-        lines.append(f"{'*' if each is chosen else ' '} {kind.value:<16}{figures}  {limits}")
-    lines += ["", f"* `dsdp up` chooses this: {_describe(chosen.layout)}.", *_command_lines(question, chosen.layout)]
-    gain = chosen.response_s / fastest.response_s
-    if gain >= CLEAR_GAIN or (chosen.overload and not fastest.overload):
-        title = f"Faster, {gain:.1f} times: {fastest.layout.kind.value}, with {_describe(fastest.layout)}."
+        lines.append(f"{name}{figures}  {limits}")
+    lines += ["", f"* `dsdp up` chooses this: {_describe(chosen)}.", *_command_lines(question, chosen)]
+    default = comparison.predictions.get(chosen.kind)
+    gain = default.response_s / fastest.response_s if default else 0.0
+    if default is None or gain >= CLEAR_GAIN or (default.overload and not fastest.overload):
+        advice = f"Faster, {gain:.1f} times" if default else "Instead"
+        title = f"{advice}: {fastest.layout.kind.value}, with {_describe(fastest.layout)}."
         lines += ["", title, *_command_lines(question, fastest.layout)]
     printed = "\n".join(lines)
     placeholders = {

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from dsdplab.simulator.plan._overload import DRAIN_S, IDLE_S, overload_of
-from dsdplab.simulator.plan._stages import stage_link
+from dsdplab.simulator.plan._stages import equal_hops, stage_link
 from dsdplab.simulator.plan.compare._layouts import Kind, Layout, Planner
 from dsdplab.simulator.plan.compare._question import MAX_MACHINES, Question
 from dsdplab.simulator.plan.hardware._roofline import NODE, Limit
@@ -22,7 +22,7 @@ from dsdpmodels.compute import CONTEXT
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.llamacpp._footprint import PREFERRED_SESSIONS
 from dsdproto.policy.batching import PREFILL_CHUNK
-from reference_nodes.cluster.placement.pool_costs import HOP_S
+from reference_nodes.cluster.placement.pool_costs import HOP_OVERHEAD_S, link_costs
 
 RESPONSES_PER_USER, MIN_TOKENS = 5, 1500
 """A run lasts for about this many responses, and at least this many tokens, so that the luck of drafts evens out."""
@@ -62,17 +62,14 @@ class Comparison:
     draft_model: str
     has_draft_head: bool
     model_bytes: int
-
-    @property
-    def chosen(self) -> Prediction:
-        """What ``dsdp up`` does by itself."""
-        return next(each for each in self.predictions.values() if each.layout.is_chosen)
+    chosen: Layout
+    """what ``dsdp up`` does by itself. It has no prediction if none of its requests finishes"""
 
     @property
     def fastest(self) -> Prediction:
         """The one with the shortest responses, among those that need no draft model that the user has not named."""
         known = [each for each in self.predictions.values() if self.question.draft_model or not each.layout.drafters]
-        return min(known, key=lambda each: (bool(each.overload), each.response_s))
+        return min(known or self.predictions.values(), key=lambda each: (bool(each.overload), each.response_s))
 
 
 def compare(question: Question) -> Comparison:
@@ -86,10 +83,18 @@ def compare(question: Question) -> Comparison:
     if question.prompt + question.output > trained:
         raise ScenarioError("--prompt-tokens", f"prompt and response exceed the model's context of {trained:,} tokens")
     layouts = planner.layouts()
-    predictions = {kind: predict(planner, each) for kind, each in layouts.items() if isinstance(each, Layout)}
-    impossible = {kind: why for kind, why in layouts.items() if isinstance(why, str)}
-    model = planner.model
-    return Comparison(question, predictions, impossible, planner.draft_model, model.head is not None, model.file_bytes)
+    predictions, impossible = {}, {kind: why for kind, why in layouts.items() if isinstance(why, str)}
+    possible = [each for each in layouts.values() if isinstance(each, Layout)]
+    for layout in possible:
+        try:
+            predictions[layout.kind] = predict(planner, layout)
+        except ScenarioError as error:
+            impossible[layout.kind] = error.text
+    model, chosen = planner.model, next(each for each in possible if each.is_chosen)
+    if not predictions:
+        raise ScenarioError("--machine", f"{chosen.kind.value}: {impossible[chosen.kind]}")
+    has_head = model.head is not None
+    return Comparison(question, predictions, impossible, planner.draft_model, has_head, model.file_bytes, chosen)
 
 
 def predict(planner: Planner, layout: Layout) -> Prediction:
@@ -100,7 +105,7 @@ def predict(planner: Planner, layout: Layout) -> Prediction:
     overload = overload_of(report, rows)
     done = [(row.arrived, row.ttft, row.e2e) for row in rows if row.ttft is not None and row.e2e is not None]
     if not done:
-        raise ScenarioError("--machine", f"{layout.kind.value}: {overload or 'no request arrives'}; reduce the load")
+        raise ScenarioError("--machine", f"{overload or 'no request arrives'}; reduce the load")
     done = [each for each in done if each[0] - IDLE_S >= WARMUP_SHARE * (scenario.duration - IDLE_S)] or done
     ttft_s, response_s = (fmean([each[column] for each in done]) for column in (1, 2))
     total = question.users * question.output / response_s
@@ -123,7 +128,7 @@ def scenario_of(planner: Planner, layout: Layout) -> dict[str, Any]:
     devices = {f"target-{machine}": planner.target_device(machine, span) for machine, span in layout.holders}
     on_cpus = [not planner.memories[machine].gpu_bytes for machine in held]
     if layout.kind is Kind.POOL:
-        pool = {"kind": "stages", "stages": list(devices), "pooled": not layout.is_pipeline, "per_hop": HOP_S}
+        pool = {"kind": "stages", "stages": list(devices), "pooled": not layout.is_pipeline, "per_hop": HOP_OVERHEAD_S}
         if any(on_cpus):
             pool["micro_batch"] = PREFILL_CHUNK
         devices["pool"] = pool | stage_link([link], planner.model.hidden_size)
@@ -191,7 +196,7 @@ def _times(planner: Planner, layout: Layout, *work: int) -> dict[str, float]:
     holders = layout.holders
     if layout.kind is not Kind.POOL:
         holders = (min(holders, key=lambda each: planner.forward_s(each[0])),)
-    found: dict[str, float] = {"node overhead": NODE.overhead + HOP_S * (len(holders) - 1)}
+    found: dict[str, float] = {"node overhead": NODE.overhead}
     for machine, span in holders:
         roofline = planner.roofline(machine, span)
         for limit, seconds in roofline.limits(*work).items():
@@ -200,9 +205,10 @@ def _times(planner: Planner, layout: Layout, *work: int) -> dict[str, float]:
                 what = "experts" if roofline.offloads_only_experts else "layers"
                 name += f" ({size_text(int(roofline.cpu_bytes))} of {what} in RAM)"
             found[name] = found.get(name, 0.0) + planner.scale(machine) * seconds
-    network, hops = planner.question.network, len(holders) - 1
-    found["network round trips"] = hops * network.rtt
-    found["network bandwidth"] = hops * (work[0] + work[3]) * 32 * planner.model.hidden_size / network.bandwidth
+    hops = equal_hops(len(holders) - 1, planner.question.network.rtt, planner.question.network.bandwidth)
+    links = link_costs(hops, 4 * planner.model.hidden_size, pooled=not layout.is_pipeline)
+    found["network round trips"] = links.latency_s
+    found["network bandwidth"] = (work[0] + work[3]) * (links.sent_s + links.received_s)
     return found
 
 

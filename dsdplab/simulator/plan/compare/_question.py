@@ -35,7 +35,7 @@ NETWORKS = {
 }
 """Typical values, which are assumptions."""
 DEFAULT_ACCEPTANCE = 0.65
-MAX_MACHINES = 8
+MAX_MACHINES = 32
 
 
 @dataclass(frozen=True, slots=True)

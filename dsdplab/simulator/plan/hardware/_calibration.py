@@ -13,14 +13,12 @@ from pathlib import Path
 
 import numpy as np
 
+from dsdplab.simulator.plan.hardware._catalog import BACKENDS
 from dsdplab.simulator.plan.hardware._roofline import Constants, Roofline, roofline_of
 from dsdplab.simulator.plan.parts import Catalog
 
 PRIOR = {
-    **{
-        backend: {"bandwidth": 0.8, "compute": 1.0, "layer": 50.0, "small_batch": 2.0}
-        for backend in ("cuda", "rocm", "metal", "cpu")
-    },
+    **{backend: {"bandwidth": 0.8, "compute": 1.0, "layer": 50.0, "small_batch": 2.0} for backend in BACKENDS},
     "all": {"experts": 2.0, "attention": 2.0},
 }
 PRIOR_WEIGHT = 0.1

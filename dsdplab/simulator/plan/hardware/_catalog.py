@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from dsdplab.simulator.plan.schema import ScenarioError, nearest
@@ -21,6 +22,9 @@ SYSTEM_BYTES, DRIVER_BYTES = 3 * GIB, 2 * GIB // 5
 SMALL_MAC_GIB = 36
 """Metal gets two thirds of the memory up to this size, and three quarters above it."""
 MAX_GIB = 4096
+BACKENDS = ("cuda", "pascal", "rocm", "vulkan", "metal", "cpu")
+"""llama.cpp's backends. `pascal` is CUDA on cards without tensor cores."""
+_NUMBER = r"(\d{1,5}(?:\.\d+)?)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +33,7 @@ class Hardware:
 
     name: str
     backend: str
-    """llama.cpp's: cuda, rocm, metal or cpu"""
+    """one of `BACKENDS`"""
     memory: float
     """GiB"""
     bandwidth: float
@@ -79,7 +83,10 @@ def catalog() -> Mapping[str, Hardware]:
 
 
 def parse_computer(text: str) -> Computer:
-    """Return the machine ``NAME[:GIB][+NAME[:GIB]...]``, such as ``rtx-3060+ddr4-desktop:64``. Raises ScenarioError."""
+    """Return the machine ``NAME[:GIB][+NAME[:GIB]...]``, such as ``rtx-3060+ddr4-desktop:64``.
+
+    A part may also be ``BACKEND:GIB:GB_PER_S[:TFLOPS]``. Raises ScenarioError.
+    """
     parts = [_parse_part(part, text) for part in text.lower().split("+")]
     cpus = [part for part in parts if part.backend == "cpu"]
     gpus = tuple(part for part in parts if part.backend != "cpu")
@@ -95,12 +102,27 @@ def parse_computer(text: str) -> Computer:
 
 def _parse_part(part: str, text: str) -> Hardware:
     name, colon, size = part.partition(":")
+    if name in BACKENDS:
+        return _parse_figures(name, size, text)
     if name not in catalog():
-        hint = nearest(name, list(catalog()))
-        raise ScenarioError("machine", f"no hardware {name!r}{hint}; `dsdp sim hardware` lists the catalog")
+        hint = f"{nearest(name, list(catalog()))}; `dsdp sim hardware` lists the catalog"
+        raise ScenarioError(
+            "machine", f"no hardware {name!r}{hint}, and cuda:24:936 is any card of 24 GiB and 936 GB/s"
+        )
     if not colon:
         return catalog()[name]
     found = re.fullmatch(r"(\d+(?:\.\d+)?)(?:gi?b)?", size)
     if found is None or not 0 < float(found[1]) <= MAX_GIB:
         raise ScenarioError("machine", f"{text!r}: expected up to {MAX_GIB} GiB after the colon, such as {name}:24")
     return replace(catalog()[name], memory=float(found[1]))
+
+
+def _parse_figures(backend: str, figures: str, text: str) -> Hardware:
+    found = re.fullmatch(rf"{_NUMBER}(?:gi?b)?:{_NUMBER}(?:gb/s)?(?::{_NUMBER}(?:tflops)?)?", figures)
+    if found is None or not all(float(each or 1) for each in found.groups()) or float(found[1]) > MAX_GIB:
+        expected = f"up to {MAX_GIB} GiB, then GB/s, and optionally TFLOPS, such as {backend}:24:936"
+        raise ScenarioError("machine", f"{text!r}: expected {expected}")
+    memory, bandwidth = float(found[1]), float(found[2])
+    usual_tflops = bandwidth * median(x.tflops / x.bandwidth for x in catalog().values() if x.backend == backend)
+    tflops = float(found[3] or usual_tflops)
+    return Hardware(f"{backend}:{figures}", backend, memory, bandwidth, tflops, (), unified=backend == "metal")

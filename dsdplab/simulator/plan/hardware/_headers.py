@@ -21,7 +21,7 @@ Tensors = dict[str, tuple[int, int]]
 Found = tuple[Mapping[str, Any], Tensors]
 
 DEFAULT_TYPE = "Q4_K_M"
-UNIFORM_TYPES = ("F16", "Q8_0", "Q4_0")
+UNIFORM_TYPES = ("F16", "Q8_0", "Q5_0", "Q4_0")
 """These have one type for all matrices, so an example needs no table for them."""
 ALIASES = {
     "qwen3.8-27b": "unsloth:qwen3.8-27b",
@@ -46,7 +46,7 @@ def is_example(name: str) -> bool:
 def read_header(name: str) -> Found:
     """Return the header of an example, or of a model as `dsdp up` names it. Raises ScenarioError and ModelError.
 
-    For a hub model that is not on disk, this downloads the header.
+    For a hub model that is not on disk, this downloads the header of each shard.
     """
     if is_example(name):
         return _example(name)
@@ -54,7 +54,7 @@ def read_header(name: str) -> Found:
         return _of_gguf(Path(name).expanduser())
     if not can_be_fetched(name):
         return _of_files(locate(name))
-    with without_weights(name) as files:
+    with without_weights(name, all_shards=True) as files:
         return _of_files(files)
 
 

@@ -158,6 +158,7 @@ class CatalogDevice:
     def __init__(self, given: Catalog) -> None:
         self._seconds = lru_cache(maxsize=4096)(roofline_of(given).seconds)
         self._scale = given.scale
+        self.is_cpu = not parse_computer(given.machine).gpus
 
     def seconds(
         self,
