@@ -17,15 +17,21 @@ UNKNOWN_KEY, AFTER_FATAL_FRAME, UNCHANGED = "unknown key", "after a fatal frame"
 PRIVATE_KEY, PRIVATE_CODE = 254, 0xC000
 """Even, and so refused by a node that does not know them (clause R-1)."""
 
+
+def outside(vocabulary: int) -> int:
+    """Return a token id that is outside the vocabulary, although its low 16 bits are an ordinary token's."""
+    return (vocabulary | 0xFFFF) + 6
+
+
 _DAMAGE: dict[str, Callable[[Any, int], Any]] = {
     **dict.fromkeys(("round", "view", "position", "job", "last", "seed"), lambda value, _: value + 1),
     **dict.fromkeys(("height", "accepted", "ref"), lambda value, _: value + 200),
     **dict.fromkeys(("base", "digest", "profile", "vocabulary_digest"), lambda x, _: flip_last_bit(x or bytes(32))),
     **dict.fromkeys(("method", "commit_profile"), lambda *_: PRIVATE_CODE),
-    "tokens": lambda value, vocabulary: (*value[:-1], vocabulary),
+    "tokens": lambda value, vocabulary: (*value[:-1], outside(vocabulary)),
     "vocabulary_size": lambda value, _: value + 1,
     "committed": lambda *_: 0,
-    "token": lambda _, vocabulary: vocabulary,
+    "token": lambda _, vocabulary: outside(vocabulary),
     "finish": lambda value, _: int(Finish.LENGTH) if value is None else None,
     "model": lambda value, _: f"{value},e=1",
     "group": lambda value, _: value[:32] + flip_last_bit(value[32:64]) + value[64:],

@@ -15,7 +15,7 @@ import trio
 
 from conformance._formatting import name_of
 from conformance.live._kit.client import open_stream, quorum_session, resume, run_stream, solo_session
-from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNCHANGED, UNKNOWN_KEY, damaged, encode_with
+from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNCHANGED, UNKNOWN_KEY, damaged, encode_with, outside
 from conformance.live._kit.dimensions import WITH_VOTERS, filler, max_tokens_per_message, register
 from conformance.live._kit.drafter import mock_drafter, silent
 from conformance.live._kit.harness import LiveHarness
@@ -31,7 +31,7 @@ from conformance.live._kit.sessions import flip_last_bit
 from conformance.live._kit.stepping import start_stepped_session
 from conformance.live._kit.verifier import MockVerifier, mock_verifier
 from conformance.live._kit.voter import Log
-from conformance.verdict import Failed, Wrong
+from conformance.verdict import Failed, Skipped, Wrong
 from dsdproto.registry import MAX_NODES, DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import encode_message
@@ -211,7 +211,7 @@ async def _ledger(t: LiveHarness, *, commits: bool) -> Situation:
         group.check_report((await group.lead()).answer, 0, leader.height, log, len(committed), len(session.prompt))
 
     message = leader.commit_of() if commits else leader.prepare_of(committed, (5, 6))
-    variants = {"tokens": leader.prepare_of(committed, (5, session.model.v))}
+    variants = {"tokens": leader.prepare_of(committed, (5, outside(session.model.v)))}
     effects: dict[Peer, type] = {leader.peer: m.Vote, reader.peer: m.Block}
     return Situation(leader.peer, message, session.model.v, effects, probe, leader.channel, variants)
 
@@ -253,6 +253,20 @@ async def _second_open(t: LiveHarness) -> Situation:
 
     effects = {peer: (m.Opened,), verifier.peer: (m.Assign, m.Release)}
     return Situation(peer, message, t.own_model().v, effects, probe)
+
+
+async def _open_after_loss(t: LiveHarness) -> Situation:
+    """The session is a `quorum` session, and continues without its client."""
+    await lock_voters(t)
+    verifier = await mock_verifier(t, t.own_model(), allowed=0)
+    stream, _, _ = await open_group(t, quorum_session(t))
+    await stream.peer.hang_up()
+    peer = await t.connect(Role.CLIENT)
+    await trio.sleep(SETTLE_S)
+    if verifier.released:
+        raise Skipped("the leader ends a `quorum` session without a client at once")
+    message = m.Open(session=stream.session.id, contract=solo_session(t).contract, max_drafters=0, origins=0)
+    return Situation(peer, message, t.own_model().v, {peer: m.Opened, verifier.peer: (m.Assign, m.Release)})
 
 
 async def _assigned(t: LiveHarness, *, replaces: bool) -> Situation:
@@ -483,6 +497,7 @@ SITUATIONS = (  # Columns: role under test, case name, setup, defects besides th
     (Role.VOTER, "dismiss", _dismiss, ""),
     (Role.LEADER, "open", _open, f"{_CONTRACT} contract.model contract.commit_profile"),
     (Role.LEADER, "second-open", _second_open, UNCHANGED),
+    (Role.LEADER, "open-after-loss", _open_after_loss, UNCHANGED),
     (Role.LEADER, "first-assigned", partial(_assigned, replaces=False), "profile"),
     (Role.LEADER, "later-assigned", partial(_assigned, replaces=True), "model profile"),
     (Role.LEADER, "verdict", partial(_verdict, ends=False), "round accepted token digest finish"),
@@ -497,7 +512,8 @@ _ON_ONE_LINK = ("seat", "repeated-enlist")
 _register = partial(register, "effects", since="draft-11")
 for _role, _name, _setup, _fields in SITUATIONS:
     _defects = [*_fields.split(), UNKNOWN_KEY, *([] if _name in _ON_ONE_LINK else [AFTER_FATAL_FRAME])]
-    _options = WITH_VOTERS if _name in ("enlisted", "vote") else {"extension": "quorum" * (_role is Role.CLIENT)}
+    _has_voters = _name in ("enlisted", "vote", "open-after-loss")
+    _options = WITH_VOTERS if _has_voters else {"extension": "quorum" * (_role is Role.CLIENT)}
     _title = f"A refused message has no effect ({_name.replace('-', ' ')})"
     _register(_role, _name, _title, "E-3", partial(no_effect, setup=_setup, defects=_defects), **_options)
     if _setup in (_assign, _attach, _open):

@@ -220,11 +220,10 @@ async def _leader_verifier(t: LiveHarness, **link: Any) -> Scenario:
         await fill_link()
         verifier.allow()
 
-    async def released() -> None:
+    async def add_spare() -> None:  # A leader waits only briefly for one that comes after the loss (clause L-4).
         await mock_verifier(t, model, max_context=LONG_CONTEXT)
-        await stream.finish()
 
-    return Scenario(peer, fill, stream.finish, released=released)
+    return Scenario(peer, fill, stream.finish, add_spare, stream.finish)
 
 
 async def _leader_voter(t: LiveHarness, **link: Any) -> Scenario:
