@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.errors import NodeError
@@ -20,6 +22,7 @@ from reference_nodes.display.progress import say
 from reference_nodes.display.routes import route_lines, route_text
 from reference_nodes.display.speedup import reported_speedup
 from reference_nodes.network.happy_eyeballs import first_success
+from reference_nodes.paths import default_node
 
 if TYPE_CHECKING:
     import trio
@@ -73,7 +76,8 @@ async def _status(args: argparse.Namespace) -> int:
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
     identity.check_membership()
-    overview = Overview(nodes, known_members(identity), partial(_has_tokenizer, identity, nodes), newcomers(identity))
+    has_tokenizer = partial(_has_tokenizer, home_of(args), nodes)
+    overview = Overview(nodes, known_members(identity), has_tokenizer, newcomers(identity))
     failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(StatusView, nodes))
     own = {
         "node": node_id_text(identity.node_id),
@@ -95,17 +99,16 @@ async def _status(args: argparse.Namespace) -> int:
     return int(not overview.ready if getattr(args, "check", False) else failed)
 
 
-def _has_tokenizer(identity: NodeIdentity, nodes: list[dict[str, Any]], model: str) -> bool:
+def _has_tokenizer(home: Path, nodes: list[dict[str, Any]], model: str) -> bool:
     """Return whether this machine serves a model, or else can find its tokenizer, which takes slow imports."""
     from dsdproto.identity import node_id_text
-    from reference_nodes.trust.limits import parent_node
+    from reference_nodes.trust import load_identity
 
-    own = node_id_text(parent_node(identity.certificate) or identity.node_id)
-    if any(
-        node["node"].text == own and model in [x["name"].text for x in node["models"]]
-        for node in map(StatusView, nodes)
-    ):
-        return True
+    with suppress(NodeError, OSError):
+        own = node_id_text(load_identity(home, default_node(home), check=False).node_id)
+        served = [x for node in map(StatusView, nodes) if node["node"].text == own for x in node["models"]]
+        if model in [each["name"].text for each in served]:
+            return True
     from dsdpmodels.files._served_names import has_tokenizer
 
     return has_tokenizer(model)
