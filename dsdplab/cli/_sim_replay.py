@@ -7,12 +7,14 @@ import json
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from dsdplab.simulator._replay import MODEL, Replayed, replay
 from dsdplab.simulator.mutants import MUTANTS
 from dsdplab.simulator.progress import swarm_progress
 from reference_nodes.cli.options import add_command, add_json
+
+if TYPE_CHECKING:
+    from dsdplab.simulator._replay import Replayed
 
 
 def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
@@ -34,15 +36,16 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
         name for name, bug in MUTANTS.items() if not (bug.followers or bug.parts or bug.machines or bug.guests)
     ]
     parser.add_argument("--mutant", choices=supported_mutants, default=None, metavar="NAME", help="inject this bug")
-    parser.add_argument(
-        "--model", type=Path, default=MODEL, metavar="FILE", help="Promela model (default: spec/model/quorum.pml)"
-    )
+    parser.add_argument("--model", type=Path, metavar="FILE", help="Promela model (default: spec/model/quorum.pml)")
     add_json(parser)
 
 
 def _replay(args: argparse.Namespace) -> int:
+    from dsdplab.simulator._replay import MODEL, replay
+
+    model = args.model or MODEL
     with swarm_progress("replay") as progress:
-        result = replay(args.seeds, takeovers=args.takeovers, mutant=args.mutant, model=args.model, progress=progress)
+        result = replay(args.seeds, takeovers=args.takeovers, mutant=args.mutant, model=model, progress=progress)
     if args.json:
         failure = None if result.failure is None else asdict(result.failure)
         body = {"seeds": result.seeds, "steps": result.steps, "runs_with": result.runs_with, "failure": failure}

@@ -21,11 +21,12 @@ from reference_nodes.cli.options import home_of
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.display.progress import say
 from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable, join, places_in
-from reference_nodes.lifecycle.renewal import authority_of, is_invalid, recover
+from reference_nodes.lifecycle.renewal import authority_of, recover
 from reference_nodes.network.discovery import MulticastUnavailable
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import CLIENT_NAME, asking_name
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
+from reference_nodes.trust.home import is_invalid
 
 TEMPORARY_ERRORS = (JoinUnreachable, JoinBroken, InterfaceError, MulticastUnavailable, OSError)
 RETRY_BACKOFF_S = (0.5, 5.0)

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import trio
 
@@ -20,7 +19,6 @@ from dsdproto.errors import NodeError
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import home_of
 from reference_nodes.cli.status_command import LISTEN_SECONDS, _announced
-from reference_nodes.cluster.status_view import StatusView, is_engine_entry, names_in, short, trusted_fields
 from reference_nodes.local.pid_file import NodeNotLocal, process_of
 from reference_nodes.node import Node, open_node
 from reference_nodes.paths import asking_name
@@ -28,35 +26,6 @@ from reference_nodes.trust import NodeIdentity, load_identity
 from reference_nodes.trust.home import local_identities
 
 CONNECT_TIMEOUT_S = 3.0
-
-
-class LoadedModel(NamedTuple):
-    """One model in one node's memory."""
-
-    model: str
-    machine: str
-    node: str
-    role: str
-    max_context: int
-    """In tokens."""
-
-
-def loaded_models(documents: Iterable[dict[str, Any]]) -> list[LoadedModel]:
-    """Return the models in these status documents, sorted. All text is safe to print."""
-    nodes = [trusted_fields(StatusView(document)) for document in documents]
-    names = names_in(*nodes)
-    return sorted(
-        LoadedModel(
-            offer["name"].text,
-            names.get(node["node"].text) or short(node["node"].text),
-            node["node"].text,
-            offer["role"].text,
-            int(offer["max_context"].number),
-        )
-        for node in nodes
-        if not is_engine_entry(node)
-        for offer in (*node["models"], *node["embedding_models"])
-    )
 
 
 @asynccontextmanager

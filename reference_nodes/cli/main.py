@@ -6,12 +6,15 @@ Exit codes: 0 it worked, 1 it did not, 2 the command line was wrong, 130 ended b
 from __future__ import annotations
 
 import argparse
+import atexit
+import gc
 import importlib
 import importlib.util
 import json
 import os
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TextIO
 
 from dsdproto.errors import DsdpError
@@ -88,18 +91,22 @@ def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code. Never raises for what a user can do wrong."""
     try:
-        return _run(list(sys.argv[1:] if argv is None else argv) or ["--help"])
+        return _run(list(sys.argv[1:] if argv is None else argv) or ["--help"], argv is None)
     except KeyboardInterrupt:  # also while another fault is being told
         print("\ninterrupted", file=sys.stderr)
         return 130
 
 
-def _run(words: list[str]) -> int:
+def _run(words: list[str], is_program: bool) -> int:
     args = argparse.Namespace(command=next((word for word in words if not word.startswith("-")), ""), json=False)
     try:
         sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # It is None if the caller has closed it.
         for stream in (sys.stdout, sys.stderr):
             show_anything(stream)
+        if is_program and args.command not in ("up", "serve", "sidecar"):
+            # Imports create many objects and no garbage. Collecting them takes a fifth of a short command's time.
+            gc.set_threshold(50_000)
+            atexit.register(gc.freeze)
         parser = make_parser([args.command])
         if words in (["-h"], ["--help"]) and (text := missing_text_of_nodes()):
             print(f"dsdp: most commands need packages that are missing here: {text}", file=sys.stderr, flush=True)
@@ -142,13 +149,26 @@ def _dispatch(args: argparse.Namespace) -> int:
 
     resolve_name(args)
     with service_cache():
-        if "peer" in args and "name" in args and args.command != "up":  # `up` first reads its saved options.
+        # `up` first reads its saved options.
+        if "peer" in args and "name" in args and args.command != "up" and _has_invalid_identity(args):
             from reference_nodes.cli.enrolling import recover_identities
 
             recover_identities(args, wait=args.command == "serve" and not args.until_eof)
         if args.command not in ("run", "chat", "launch"):  # These name a model of the cluster, not of this machine.
             _normalize_models(args)
         return args.run(args)
+
+
+def _has_invalid_identity(args: argparse.Namespace) -> bool:
+    """Check this first, because the code that renews a certificate is slow to import."""
+    from dsdpmodels.disk import NoHome
+    from reference_nodes.cli.options import client_name, home_of
+    from reference_nodes.paths import CLIENT_NAME
+    from reference_nodes.trust.home import is_invalid
+
+    with suppress(NoHome):
+        return any(is_invalid(home_of(args), name) for name in {client_name(args), CLIENT_NAME})
+    return False
 
 
 def _normalize_models(args: argparse.Namespace) -> None:

@@ -34,8 +34,8 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.errors import NodeError
-    from reference_nodes.cli.loaded import loaded_models
     from reference_nodes.cli.status_command import nodes_found
+    from reference_nodes.cluster.loaded_view import loaded_models
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), client_name(args))

@@ -21,13 +21,14 @@ from reference_nodes.embedded.mailbox import in_thread
 from reference_nodes.embedded.messages import ImageSource, with_images
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
-from reference_nodes.lifecycle.renewal import is_invalid, recover
+from reference_nodes.lifecycle.renewal import recover
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
 from reference_nodes.text.grammar.structured_output import json_grammar, schema_of
 from reference_nodes.text.grammar.tools import ToolSettings
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.trust import load_identity
+from reference_nodes.trust.home import is_invalid
 
 LEADER_SECONDS = 10.0
 MAX_DRAFTERS = (1 << 16) - 1

@@ -240,15 +240,6 @@ async def renew(identity: NodeIdentity, peers: Iterable[str]) -> NodeIdentity:
     raise next((error for error in errors if isinstance(error, JoinError)), unreachable)
 
 
-def is_invalid(base: Path, name: str) -> bool:
-    """Return whether an identity is intact, but has a certificate that :func:`recover` must renew."""
-    try:
-        identity = load_identity(base, name, check=False)
-    except (NodeError, OSError):
-        return False
-    return not identity.valid and not identity.in_fleet
-
-
 async def recover(
     base: Path, name: str, peers: Sequence[str], interfaces: Sequence[str], mdns: bool
 ) -> Exception | None:

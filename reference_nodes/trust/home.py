@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdproto.errors import NodeError
 from reference_nodes.paths import make_directory
-from reference_nodes.trust.identity import NodeIdentity, read_identity
+from reference_nodes.trust.identity import NodeIdentity, load_identity, read_identity
 
 ARCHIVE = "former"
 """Subdirectory of the DSDP home with one folder for each cluster that the machine has left."""
@@ -40,3 +40,12 @@ def archive(home: Path, label: str, directories: Sequence[Path]) -> Path:
             rollback.callback(moved.rename, directory)
         rollback.pop_all()
     return folder
+
+
+def is_invalid(base: Path, name: str) -> bool:
+    """Return whether an identity is intact, but has a certificate that must be renewed before it can be used."""
+    try:
+        identity = load_identity(base, name, check=False)
+    except (NodeError, OSError):
+        return False
+    return not identity.valid and not identity.in_fleet

@@ -15,9 +15,9 @@ from dsdpmodels.embedding import _models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdproto.registry import Role
 from dsdpsystem._install import install_command
-from reference_nodes.cli.loaded import loaded_models
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.serve_command import http_options
+from reference_nodes.cluster.loaded_view import loaded_models
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http.apis.embeddings import MAX_TEXTS, Endpoint, parse_request
 from reference_nodes.http.base.errors import ApiError

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.cli.loaded import loaded_models
 from reference_nodes.cli.main import main
+from reference_nodes.cluster.loaded_view import loaded_models
 from reference_nodes.local.pid_file import hold_pid_file, process_of, take_request
 from reference_nodes.node import open_node
 from reference_nodes.trust import create_identity
