@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import cache
 
 import numpy as np
@@ -23,6 +24,14 @@ MIN_GAIN = 1.04
 """A smaller difference from the instruction set's default may be noise."""
 
 
+def compile_gemm(streams: int) -> Callable[..., None]:
+    """Return the four-bit matmul with this number of streams. It takes `panels.PRODUCT`."""
+    module, kind = ir.Module("dsdp_streams"), Nibbles(isa=instruction_set(None, None))
+    kind.streams = streams
+    product(module, kind)
+    return Library(module).function("gemm")
+
+
 def seconds_per_product() -> dict[int, float]:
     """Return the best time of one row times the matrix, by the number of streams."""
     weights = aligned((q4_bytes(COLUMNS, DEPTH),), np.uint8)
@@ -30,12 +39,7 @@ def seconds_per_product() -> dict[int, float]:
     x, out = aligned((DEPTH,), np.float32), aligned((COLUMNS,), np.float32)
     x.fill(1.0)
     scratch = aligned((scratch_bytes(DEPTH),), np.uint8)
-    kernels = {}
-    for streams in CHOICES:
-        module, kind = ir.Module("dsdp_streams"), Nibbles(isa=instruction_set(None, None))
-        kind.streams = streams
-        product(module, kind)
-        kernels[streams] = Library(module).function("gemm")
+    kernels = {streams: compile_gemm(streams) for streams in CHOICES}
     arguments = x.ctypes.data, DEPTH, 1, weights.ctypes.data, DEPTH, COLUMNS // GROUP, out.ctypes.data, COLUMNS, 0
     best = dict.fromkeys(CHOICES, float("inf"))
     for streams in CHOICES * ROUNDS:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.simulator.plan import ScenarioError, parse
+from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan._deployment_spec import Choice, examples, load_spec
 from dsdplab.simulator.plan.deploy import GOALS, choices, plan, split_layers, table_of, value_of
 from dsdplab.simulator.plan.parts import Constant
@@ -125,3 +125,16 @@ def test_the_command_prints_choice_and_commands(tmp_path: Path, capsys: pytest.C
     body = json.loads(capsys.readouterr().out)
     assert body["choice"]["targets"] == ["desktop"] and body["gain"] > 1.0
     assert body["commands"][0]["machine"] == "desktop-0"
+
+
+@pytest.mark.parametrize(("memory", "stages"), [(24, 0), (7, 2)])
+def test_catalog_hardware_runs_a_whole_or_split_model(tmp_path, memory, stages):
+    (tmp_path / "machines.toml").write_text(f"""
+duration = 10.0
+model = {{name = "m", memory = 10, layers = 32}}
+device.card = {{kind = "catalog", machine = "cuda:24:936", model = "llama-3.1-8b"}}
+machine = [{{name = "pc", count = 2, memory = {memory}, target = "card", asks = true}}]
+workload = {{kind = "closed", clients = 1, prompt = 20}}""")
+    spec = load_spec(str(tmp_path / "machines.toml"))
+    choice = next(iter(choices(spec)))
+    assert len(choice.cuts) == stages and 60 < 1 / run(parse(table_of(spec, choice, 1)))["latency.tpot.mean"] < 130

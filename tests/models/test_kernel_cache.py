@@ -10,7 +10,11 @@ import numpy as np
 import pytest
 from llvmlite import ir
 
-from dsdpmodels.own import _kernel_cache, jit
+from dsdpmodels.own import _kernel_cache, _streams, jit
+from dsdpmodels.own._isa import instruction_set
+from dsdpmodels.own.jit import aligned
+from dsdpmodels.own.matrix16 import scratch_bytes
+from dsdpmodels.own.quantised import pack_together
 
 
 @pytest.fixture(autouse=True)
@@ -113,3 +117,25 @@ def test_processes_and_models_share_kernels(directory):
     assert len(list(directory.iterdir())) == 3
     subprocess.run([sys.executable, "-c", FORWARD.replace("hidden=64", "hidden=128")], check=True)
     assert len(list(directory.iterdir())) == 4, "attention and the matrix product are reused"
+
+
+@pytest.mark.parametrize("gain", [1.02, 1.13])
+def test_streams_are_measured_once_and_change_only_for_a_clear_gain(gain, tmp_path, monkeypatch):
+    default = instruction_set(None, None).streams()
+    other = next(each for each in _streams.CHOICES if each != default)
+    measurements = iter([dict.fromkeys(_streams.CHOICES, 1.0) | {other: 1 / gain}])
+    monkeypatch.setenv("DSDP_CACHE", str(tmp_path))
+    monkeypatch.setattr(_streams, "seconds_per_product", lambda: next(measurements))
+    assert {_streams.fastest_streams.__wrapped__() for _ in range(2)} == {other if gain > 1.1 else default}
+
+
+def test_streams_change_no_bits():
+    rng, results = np.random.default_rng(1), set()
+    weights = pack_together([rng.standard_normal((256, 128), np.float32)], 256)
+    x, scratch = rng.standard_normal((2, 128), np.float32), aligned((scratch_bytes(128),), np.uint8)
+    for streams in _streams.CHOICES:
+        out = aligned((2, 256), np.float32)
+        arguments = x.ctypes.data, 128, 2, weights.ctypes.data, 128, 4, out.ctypes.data, 256, 0, scratch.ctypes.data
+        _streams.compile_gemm(streams)(*arguments)
+        results.add(out.tobytes())
+    assert len(results) == 1 and out.any()

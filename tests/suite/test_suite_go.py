@@ -16,7 +16,7 @@ from conformance.clauses import Level, known
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.mutants._coverage.__main__ import explained_patterns, report
 from conformance.mutants._coverage.build import build, read
-from conformance.mutants.planted import DIMENSIONS
+from conformance.mutants.planted import DIMENSIONS, PRESSURE
 from conformance.mutants.planted.nodes import build_example
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
@@ -108,6 +108,16 @@ def test_a_planted_bug_fails_its_case(case_id, example_command, tmp_path):
         outcome = outcome_of(build_example(bug, "go", tmp_path), case_id)
     assert outcome.verdict is (Verdict.FAIL if known()[bug.clause].level is Level.MUST else Verdict.WARN)
     assert bug.clause in {finding.clause for finding in outcome.findings}
+
+
+@pytest.mark.slow
+@needs_go
+@pytest.mark.parametrize("number", sampled(range(len(PRESSURE)), *range(3, len(PRESSURE), 6)))
+def test_a_bug_under_pressure_fails_its_case(number, example_command, tmp_path):
+    case_id, bug = PRESSURE[number]
+    assert outcome_of(example_command, case_id).verdict is Verdict.PASS
+    with ignore_short_stalls():
+        assert outcome_of(build_example(bug, "go", tmp_path), case_id).verdict is Verdict.FAIL
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
 from conformance.live._kit.random_scenario import RandomScenario, act, draw_steps
-from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
+from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, PRESSURE, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
 from conformance.referee._leader_state import prompt_chain
@@ -748,7 +748,7 @@ def test_extra_scenario_is_selectable_by_name() -> None:
 
 
 def test_planted_errors_fit_the_examples() -> None:
-    for error in (*PLANTED.values(), *DRAWN.values(), *DIMENSIONS.values()):
+    for error in (*PLANTED.values(), *DRAWN.values(), *DIMENSIONS.values(), *(bug for _, bug in PRESSURE)):
         sources: dict[str, str] = {}
         for edit in error.edits:
             before = sources.get(edit.file) or (EXAMPLES / error.example / edit.file).read_text("utf-8")

@@ -27,8 +27,8 @@ SEAT_DELAY_S = 0.1
 def stage_offer(model: Model, first: int, last: int, **changes: Any) -> ModelOffer:
     """Return an offer of these layers of TM-1 for pools (clause S-TM1-7)."""
     offer = replace(model.offer(MAX_CONTEXT), role=int(Role.STAGE), profile=None, profile_text=f"tm-1 {model.name}\n")
-    fields = {"layers": (first, last), "digests": bytes(32 * (last - first)), "sequences": MAX_SEQUENCES}
-    return replace(offer, **(fields | changes))
+    offer = replace(offer, layers=(first, last), digests=bytes(32 * (last - first)), sequences=MAX_SEQUENCES)
+    return replace(offer, **changes)
 
 
 def _require(holds: object, clause: str, problem: str, message: Seat | Step) -> None:

@@ -21,7 +21,7 @@ from conformance.case import Case, load
 from conformance.case import Rung as SuiteLevel
 from conformance.door.exec import TOGETHER as COLOCATED_ROLES
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
+from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, PRESSURE, kept_aside
 from conformance.mutants.planted.errors import Planted
 from conformance.mutants.planted.nodes import build_example
 from conformance.runner import Options, Result, Runner
@@ -115,7 +115,7 @@ def main() -> int:
     held_out = kept_aside(PLANTED)
     half = sorted(held_out) if options.aside else [name for name in PLANTED if name not in held_out]
     sampled_bugs = {bug.name: bug for bug in DRAWN.values()}
-    known = PLANTED | sampled_bugs | {bug.name: bug for bug in DIMENSIONS.values()}
+    known = PLANTED | sampled_bugs | {bug.name: bug for _, bug in (*DIMENSIONS.items(), *PRESSURE)}
     names, num_found = options.name or (list(sampled_bugs) if options.drawn else half), 0
     for name in names:
         bug, begin, cpu_before = known[name], time.monotonic(), cpu_seconds()

@@ -18,7 +18,7 @@ SMALL_LIMITS = Limits(max_payload=1 << 16, max_channels=1, heartbeat_ms=60_000)
 
 async def _with_other_hello(t: LiveHarness, name: str, roles: tuple[Role, ...], hello: dict[str, Any]) -> Identity:
     """The earlier link had another role, no models, and the opposite choice of features."""
-    other = {} if "features" in hello else {"features": (), "limits": SMALL_LIMITS}
+    other: dict[str, Any] = {} if "features" in hello else {"features": (), "limits": SMALL_LIMITS}
     role = Role.VOTER if Role.DRAFTER in roles else Role.DRAFTER
     earlier = await t.connect(role, name="earlier", identity=t.identity(name), **other)
     await earlier.alive("H-2")

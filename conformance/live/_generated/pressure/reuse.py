@@ -107,7 +107,8 @@ class Scenario:
         if twin is not None and twin.session is not None:
             group.session = replace(twin.session, id=group.session.id)
         leader = await group.lead(peer=peer)
-        group.check_report(leader.answer, 0, 0, *(group.session.prompt, *[len(group.session.prompt)] * 2))
+        prompt = group.session.prompt
+        group.check_report(leader.answer, 0, 0, prompt, len(prompt), len(prompt))
 
         async def step() -> None:
             await leader.prepare(leader.blocks.get(leader.height, group.session.prompt), (self.t.rng.randrange(256),))
