@@ -66,8 +66,9 @@ dsdpmodels._image_tokens
 dsdpmodels.own
 dsdpmodels
 
+reference_nodes.errors
 reference_nodes.about reference_nodes.active_requests reference_nodes.addresses reference_nodes.cluster.placement
-    reference_nodes.disk_cache reference_nodes.drafter_status reference_nodes.errors reference_nodes.host_info
+    reference_nodes.disk_cache reference_nodes.drafter_status reference_nodes.host_info
     reference_nodes.paths reference_nodes.polling reference_nodes.problems reference_nodes.request_error
     reference_nodes.sessions reference_nodes.text.schema
 reference_nodes.callers reference_nodes.local reference_nodes.text.parsing
@@ -125,7 +126,7 @@ conformance.mutants._drafts conformance.mutants._access conformance.mutants._lin
     conformance.mutants.broken_numbers conformance.mutants.broken_parameters conformance.mutants.broken_readers
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
-conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill
+conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._pressure
     conformance.mutants._disk conformance.mutants._role_changes conformance.mutants._response_history
     conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
     conformance.mutants._callers

@@ -14,7 +14,6 @@ from typing import Any
 import trio
 
 from conformance._formatting import name_of
-from conformance.live._generated.pressure.situations import OPENINGS, SETTLE_S, SITUATIONS, Setup, Situation
 from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNKNOWN_KEY, encode_with
 from conformance.live._kit.dimensions import WITH_VOTERS, register
 from conformance.live._kit.harness import LiveHarness
@@ -22,6 +21,7 @@ from conformance.live._kit.leader.verifying import assign
 from conformance.live._kit.links import BURST_FRAMES, refused_hello
 from conformance.live._kit.peer import Peer, described
 from conformance.live._kit.quorum import error_of
+from conformance.live._kit.situations import OPENINGS, SETTLE_S, SITUATIONS, Setup, Situation
 from conformance.verdict import Failed, Wrong
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire import messages as m

@@ -135,7 +135,8 @@ async def _stream(t: LiveHarness, *, ends: bool) -> Situation:
         server.peer = server.voter
         server.channel, asked = await server.peer.opening(m.Resume, "Q-53", within=RESUME_TIMEOUT_S)
         held = server.session.position, server.session.digest
-        t.trial.expect("E-3", "RESUME names another prefix than before", held, (asked.position, asked.digest))
+        found = asked.position, asked.digest
+        t.trial.expect("E-3", "RESUME names another prefix than before", held, found, fields="position digest")
         await server.start()
         await server.send_all()
         await server.peer.alive("H-2")
