@@ -134,6 +134,8 @@ duration = 10.0
 model = {{name = "m", memory = 10, layers = 32}}
 device.card = {{kind = "catalog", machine = "cuda:24:936", model = "llama-3.1-8b"}}
 machine = [{{name = "pc", count = 2, memory = {memory}, target = "card", asks = true}}]
+link = []
+acceptance.default = {{kind = "iid", rates = [0.8]}}
 workload = {{kind = "closed", clients = 1, prompt = 20}}""")
     spec = load_spec(str(tmp_path / "machines.toml"))
     choice = next(iter(choices(spec)))

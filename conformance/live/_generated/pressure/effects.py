@@ -13,7 +13,6 @@ from typing import Any
 
 import trio
 
-from conformance._formatting import name_of
 from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNKNOWN_KEY, encode_with
 from conformance.live._kit.dimensions import WITH_VOTERS, register
 from conformance.live._kit.harness import LiveHarness
@@ -62,7 +61,7 @@ async def no_effect(t: LiveHarness, *, setup: Setup, defects: Sequence[str]) -> 
         if situation.with_defect(defect) is None:
             continue
         seen = {peer: len(peer.arrivals) for peer in situation.effects}
-        subject = f"{name_of(type(situation.message))} ({defect})"
+        subject = f"{described(situation.message).split()[0]} ({defect})"
         try:
             channel = await _send(situation, defect)
             if not isinstance(situation.message, m.End):  # A client refuses END silently (clause S-10).
