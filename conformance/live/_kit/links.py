@@ -27,7 +27,7 @@ MAX_SLOWDOWN = 8.0
 GREASE_TYPE = GREASE_TYPES[0]
 GREASE_FRAME = encode_frame(GREASE_TYPE, 0, cbor.encode({}))
 FATAL_FRAME = encode_frame(0xDE, 0, cbor.encode({}))
-"""Of a private, even type, which a node refuses in connection scope (clause R-1)."""
+"""It has a private, even type, which a node refuses in connection scope (clause R-1)."""
 BURST_FRAMES = 56
 """The burst of 64 frames that clause C-11 allows, less those that may be sent to reach a state."""
 FLOOD_FRAMES = 1000

@@ -1,6 +1,6 @@
 """Two connections use the same identifiers for different things (clauses S-13, C-14, CH-2, CH-8).
 
-Channel numbers, `instance` and `nonce` are equal on both links, and so are all counters, which begin anew. Each
+Channel numbers, `instance` and `nonce` are equal on both links, and so are all counters, which start over. Each
 scenario also repeats the session id or the contract. The links coexist, or the second one succeeds the first.
 """
 

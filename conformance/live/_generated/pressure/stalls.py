@@ -35,7 +35,7 @@ from dsdproto.wire.codec import encode_message
 
 Step = Callable[[], Awaitable[object]]
 LARGE_MESSAGES = 12
-"""Of 60 kB each, where a role sends large messages."""
+"""Each has 60 kB, where a role sends large messages."""
 SMALL_MESSAGES = 300
 STATUS_REQUESTS = 32
 LONG_CONTEXT = 2 * MAX_BLOCK_TOKENS
