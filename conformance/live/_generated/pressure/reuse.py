@@ -35,6 +35,7 @@ from dsdproto.wire.codec import encode_message
 Step = Callable[[], Awaitable[object]]
 ALLOWANCE_LINKS = 5
 MAX_TOKENS = 200
+SESSION_ID_BYTES = 16
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,11 @@ class Scenario:
     """Starts jobs. ``link`` has options of :meth:`LiveHarness.connect`, and ``twin`` is the job to resemble."""
 
     t: LiveHarness
+    differing_byte: int | None = None
+    """If set, a twin's session id differs from its original's, but only in this byte."""
+
+    def _twin_id(self, session: Session) -> bytes:
+        return bytes(value ^ (index == self.differing_byte) for index, value in enumerate(session.id))
 
     async def _connect(self, role: Role, **link: Any) -> Peer:
         peer = await self.t.connect(role, **link)
@@ -63,7 +69,8 @@ class Scenario:
         """Only the seed tells twins apart, so their prefixes have equal lengths and begin with equal tokens."""
         if twin is None or twin.session is None:
             return await self.t.session(max_tokens=MAX_TOKENS)
-        return replace(await self.t.session(max_tokens=MAX_TOKENS, prompt=twin.session.prompt), id=twin.session.id)
+        session = await self.t.session(max_tokens=MAX_TOKENS, prompt=twin.session.prompt)
+        return replace(session, id=self._twin_id(twin.session))
 
     async def verifier(self, twin: Job | None, **link: Any) -> Job:
         work = await assign(await self._connect(Role.LEADER, **link), await self._worker_session(twin))
@@ -105,7 +112,8 @@ class Scenario:
         peer = await self._connect(Role.LEADER, **link)
         group = replace(await make_group(self.t, max_tokens=MAX_TOKENS), first=peer.identity)
         if twin is not None and twin.session is not None:
-            group.session = replace(twin.session, id=group.session.id)
+            session_id = group.session.id if self.differing_byte is None else self._twin_id(twin.session)
+            group.session = replace(twin.session, id=session_id)
         leader = await group.lead(peer=peer)
         prompt = group.session.prompt
         group.check_report(leader.answer, 0, 0, prompt, len(prompt), len(prompt))
@@ -137,9 +145,9 @@ class Scenario:
         t.forget_own_model()
         verifier, session = await mock_verifier(t, t.own_model(), allowed=0), solo_session(t, max_tokens=MAX_TOKENS)
         peer = await self._connect(Role.CLIENT, **link)
-        if twin is not None and twin.session is not None and twin.peer.ended and self._has_ended():
-            t.trial.referee.opened.discard(twin.session.id)
-            session = replace(session, id=twin.session.id)
+        if twin and twin.session and (self.differing_byte is not None or (twin.peer.ended and self._has_ended())):
+            session = replace(session, id=self._twin_id(twin.session))
+            t.trial.referee.opened.discard(session.id)
         stream = await open_stream(t, session, peer=peer, max_drafters=0)
         await stream.start()
         self._has_ended: Callable[[], bool] = lambda: bool(verifier.released)
@@ -267,6 +275,17 @@ async def _with_scenario(t: LiveHarness, *, flow: Callable[..., Awaitable[None]]
     await flow(t, partial(start, Scenario(t)))
 
 
+async def similar_ids(t: LiveHarness, *, start: Start) -> None:
+    """Sessions whose ids differ in one bit are distinct, whichever byte has that bit."""
+    scenario = Scenario(t)
+    first = await start(scenario, None)
+    for scenario.differing_byte in range(SESSION_ID_BYTES):
+        second = await start(scenario, first)
+        await second.step()
+        await first.step()
+        await _end_cleanly(second)
+
+
 async def foreign_pong(t: LiveHarness) -> None:
     """A PONG answers only a PING of its own link, whether another node sends it or the same one after a reconnect."""
     interval_ms = round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN))
@@ -318,6 +337,13 @@ for _role, _peer, _start in SCENARIOS:
             _title = f"A {_peer.name.lower()} uses the same identifiers {_when}"
             _check = partial(_with_scenario, flow=_flow, start=_start)
             _register(_role, f"{_peer.name.lower()}-{_name}", _title, _clauses, _check)
+for _role, _start in (
+    (Role.VERIFIER, Scenario.verifier),
+    (Role.DRAFTER, Scenario.drafter),
+    (Role.VOTER, Scenario.voter_leader),
+    (Role.LEADER, Scenario.leader_client),
+):
+    _register(_role, "similar-ids", "Session ids differ in one bit", "S-1", partial(similar_ids, start=_start))
 for _role in Role:
     _register(_role, "ping-sequence", "A PONG for a PING of another link is refused", "H-2", foreign_pong)
     _register(_role, "flood-allowance", "A new link begins with a full flood allowance", "C-11", flood_allowance)
