@@ -8,23 +8,20 @@ from __future__ import annotations
 
 import argparse
 import os
-from contextlib import suppress
 from pathlib import Path
 
 import trio
 
-from dsdpmodels.disk import NoHome
 from dsdproto._durations import backoff
 from dsdproto.identity import JoinToken
 from reference_nodes.addresses import address_text
-from reference_nodes.cli.options import home_of
+from reference_nodes.cli.options import client_name, home_of, invalid_identities
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.display.progress import say
 from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable, join, places_in
 from reference_nodes.lifecycle.renewal import authority_of, recover
 from reference_nodes.network.discovery import MulticastUnavailable
 from reference_nodes.network.interfaces import InterfaceError
-from reference_nodes.paths import CLIENT_NAME, asking_name
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 from reference_nodes.trust.home import is_invalid
 
@@ -43,23 +40,19 @@ def recover_identities(args: argparse.Namespace, *, wait: bool = False) -> None:
 
     :param wait: retry the node's own until the first machine renews or refuses it. Machines start in any order.
     """
-    if getattr(args, "identity", None):
-        return
-    with suppress(NoHome):
-        home = home_of(args)
-        interfaces = args.interface or ([args.host] if getattr(args, "host", None) else [])
-        mdns = not getattr(args, "no_mdns", False)
-        own = asking_name(home, args.name)
-        for name in dict.fromkeys((own, CLIENT_NAME)):
-            failures = 0
-            while is_invalid(home, name):
-                error = run_trio(recover, home, name, args.peer, interfaces, mdns)
-                if not (wait and name == own and isinstance(error, TEMPORARY_ERRORS)) or token_in_environment():
-                    break
-                failures += 1
-                if failures == 1:
-                    say("waiting for the first machine, which has to renew this machine's certificate")
-                run_trio(trio.sleep, backoff(failures))
+    interfaces = args.interface or ([args.host] if getattr(args, "host", None) else [])
+    mdns = not getattr(args, "no_mdns", False)
+    for name in invalid_identities(args):
+        home, failures = home_of(args), 0
+        retries = wait and name == client_name(args) and not token_in_environment()
+        while is_invalid(home, name):
+            error = run_trio(recover, home, name, args.peer, interfaces, mdns)
+            if not (retries and isinstance(error, TEMPORARY_ERRORS)):
+                break
+            failures += 1
+            if failures == 1:
+                say("waiting for the first machine, which has to renew this machine's certificate")
+            run_trio(trio.sleep, backoff(failures))
 
 
 def valid_identity(home: Path, name: str, token: str) -> NodeIdentity | None:

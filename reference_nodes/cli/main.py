@@ -14,7 +14,6 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import TextIO
 
 from dsdproto.errors import DsdpError
@@ -144,31 +143,19 @@ def _run(words: list[str], is_program: bool) -> int:
 
 def _dispatch(args: argparse.Namespace) -> int:
     """Run the command with the node and the model cache of its data directory."""
-    from reference_nodes.cli.options import resolve_name
+    from reference_nodes.cli.options import invalid_identities, resolve_name
     from reference_nodes.cli.service_cache import service_cache
 
     resolve_name(args)
     with service_cache():
         # `up` first reads its saved options.
-        if "peer" in args and "name" in args and args.command != "up" and _has_invalid_identity(args):
-            from reference_nodes.cli.enrolling import recover_identities
+        if "peer" in args and "name" in args and args.command != "up" and invalid_identities(args):
+            from reference_nodes.cli.enrolling import recover_identities  # Slow to import.
 
             recover_identities(args, wait=args.command == "serve" and not args.until_eof)
         if args.command not in ("run", "chat", "launch"):  # These name a model of the cluster, not of this machine.
             _normalize_models(args)
         return args.run(args)
-
-
-def _has_invalid_identity(args: argparse.Namespace) -> bool:
-    """Check this first, because the code that renews a certificate is slow to import."""
-    from dsdpmodels.disk import NoHome
-    from reference_nodes.cli.options import client_name, home_of
-    from reference_nodes.paths import CLIENT_NAME
-    from reference_nodes.trust.home import is_invalid
-
-    with suppress(NoHome):
-        return any(is_invalid(home_of(args), name) for name in {client_name(args), CLIENT_NAME})
-    return False
 
 
 def _normalize_models(args: argparse.Namespace) -> None:

@@ -119,6 +119,16 @@ def client_name(args: argparse.Namespace) -> str:
     return asking_name(home_of(args), args.name)
 
 
+def invalid_identities(args: argparse.Namespace) -> list[str]:
+    """Return the names of the identities that a command is about to use, and whose certificates are invalid."""
+    from reference_nodes.trust.home import is_invalid
+
+    if not getattr(args, "identity", None):
+        with suppress(NoHome):
+            return [name for name in dict.fromkeys((client_name(args), CLIENT_NAME)) if is_invalid(home_of(args), name)]
+    return []
+
+
 def add_network(parser: argparse._ActionsContainer) -> None:
     """How to find peers."""
     parser.add_argument(
