@@ -122,4 +122,14 @@ PRESSURE = (
          "frees a quorum session's id when its client is lost",
          Edit("node/leader.go", "\tif l.sessions[string(m.Session)] != nil {",
               "if old := l.sessions[string(m.Session)]; old != nil && old.client != nil {")),
+    _bug("effects/voter-abandoned", "forgotten-session-ends-stream", "E-4", "voter",
+         "sends END instead of ERROR to resumed clients when it forgets their session",
+         Edit("node/voter.go",
+              'r.port.refuse(wire.Refuse(wire.SessionUnknown, "Q-63", "the session was forgotten"))',
+              "r.port.send(&wire.End{Finish: wire.FinishClosed, Position: r.position, Digest: r.digest})")),
+    _bug("reuse/leader-similar-ids", "sessions-by-half-of-the-id", "S-1", "leader",
+         "compares only the first half of a new session's id with those in use",
+         Edit("node/leader.go", "\tif l.sessions[string(m.Session)] != nil {",
+              "used := false\nfor id := range l.sessions { used = used || id[:8] == string(m.Session[:8]) }\n"
+              "if used {")),
 )  # fmt: skip

@@ -9,20 +9,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 import trio
 
+from conformance.live._kit.client import resume
 from conformance.live._kit.defects import AFTER_FATAL_FRAME, UNKNOWN_KEY, encode_with
 from conformance.live._kit.dimensions import WITH_VOTERS, register
 from conformance.live._kit.harness import LiveHarness
 from conformance.live._kit.leader.verifying import assign
 from conformance.live._kit.links import BURST_FRAMES, refused_hello
 from conformance.live._kit.peer import Peer, described
-from conformance.live._kit.quorum import error_of
+from conformance.live._kit.quorum import enlist_with_log, error_of
 from conformance.live._kit.situations import OPENINGS, SETTLE_S, SITUATIONS, Setup, Situation
 from conformance.verdict import Failed, Wrong
-from dsdproto.registry import ErrorCode, Role
+from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import encode_message
 
@@ -145,6 +147,24 @@ async def refused_handshake(t: LiveHarness) -> None:
     await peer.alive("E-3")
 
 
+async def abandoned_stream(t: LiveHarness) -> None:
+    """However a leader abandons a log without an end, a client that has resumed at the voter gets no END."""
+    dismissals = [m.Dismiss(reason=int(reason)) for reason in (DismissReason.SESSION_ENDED, DismissReason.RESIGNED)]
+    endings = [*dismissals, error_of(ErrorCode.COMPUTE_FAILED), None]
+    for (blocks, committed), ending in product(((0, 0), (2, 0), (2, 1), (2, 2)), endings):
+        group, leader, _ = await enlist_with_log(t, blocks, committed)
+        reader = await resume(t, group, group.session.prompt)
+        await reader.started()
+        await (leader.peer.hang_up() if ending is None else leader.peer.send(ending, leader.channel))
+        await trio.sleep(SETTLE_S)
+        await reader.peer.alive("H-2")
+        for arrival in reader.peer.arrivals:
+            if isinstance(arrival.message, m.End):
+                raise Wrong("E-4", "an abandoned stream is reported as complete", "no END", described(arrival.message))
+        await reader.peer.hang_up()
+        await leader.peer.hang_up()
+
+
 _ON_ONE_LINK = ("seat", "repeated-enlist")
 """Situations whose probe needs the link, which a fatal frame would close."""
 
@@ -168,5 +188,6 @@ for _role, _closing, _clause in (
 _register(
     Role.VERIFIER, "busy-capacity", "Sessions that end in a round take no capacity", "V-12", busy_capacity_returns
 )
+_register(Role.VOTER, "abandoned", "An abandoned stream is not reported as complete", "E-4", abandoned_stream)
 for _role in Role:
     _register(_role, "hello", "A refused HELLO has no effect", "E-3 C-14", refused_handshake)
