@@ -1,6 +1,6 @@
 // Prefix digests (SPEC.md section 10): a hash chain over the contract and the tokens.
 
-import { createHash } from 'node:crypto';
+import { createHash, hash as hashOnce } from 'node:crypto';
 import { encodeContract } from './messages.mjs';
 
 export const sha256 = (...parts) => {
@@ -14,7 +14,8 @@ const buffer = Buffer.alloc(36);
 export function extend(digest, token) {
   digest.copy(buffer);
   buffer.writeUInt32BE(token, 32);
-  return sha256(buffer);
+  // A Hash object and an unpooled Buffer for each token would take six times as long.
+  return Buffer.from(hashOnce('sha256', buffer, 'latin1'), 'latin1');
 }
 
 export const short = (digest) => digest.subarray(0, 16); // S-PFX-4
