@@ -629,6 +629,9 @@ class Peer:
 
     def resume_reading(self) -> None:
         assert self._resumed is not None
+        # A narrow buffer drops segments, and TCP retransmits them only after a backoff that grew during the stall.
+        with contextlib.suppress(OSError):
+            self.stream.transport_stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
         self._resumed.set()
         self.trial.wire.event(self.name, "the suite reads again")
 

@@ -118,6 +118,8 @@ async def capacity_returns(t: LiveHarness, *, setup: Setup, closing: Any) -> Non
             await peer.raw(frames, "sessions that end at once")
             await peer.alive("H-2")
             await peer.hang_up()
+            for other in situation.effects:  # A backlog would make their messages seem late.
+                await other.alive("H-2")
         await trio.sleep(SETTLE_S)
         await t.happy_path()
 

@@ -261,7 +261,7 @@ async def _fill(scenario: Scenario, filled: trio.Event) -> None:
     filled.set()
 
 
-async def _resume(t: LiveHarness, scenario: Scenario, filled: trio.Event) -> None:
+async def _resume(t: LiveHarness, scenario: Scenario, filled: trio.Event, is_silent: trio.Event) -> None:
     peer = scenario.peer
     peer.resume_reading()
     try:
@@ -269,8 +269,10 @@ async def _resume(t: LiveHarness, scenario: Scenario, filled: trio.Event) -> Non
             await filled.wait()
         for _ in range(STATUS_REQUESTS):
             await peer.expect(m.Status, 0, "H-2")
+        is_silent.set()  # The node's PINGs are no longer behind a backlog.
         await scenario.resumed()
     except Failed:
+        is_silent.set()
         if not peer.ended:
             raise
         peer.check()
@@ -301,10 +303,10 @@ async def stall(t: LiveHarness, *, setup: Callable[..., Awaitable[Scenario]], en
         if not failure.finding.timed:
             raise
         raise Silence("H-2", f"while one peer does not read: {failure.finding.said}") from failure
-    is_silent.set()
     if ending == "reads-again":
-        await _resume(t, scenario, filled)
+        await _resume(t, scenario, filled, is_silent)
         return
+    is_silent.set()
     if ending in LAST_FRAMES:
         t.nursery.start_soon(peer.raw, LAST_FRAMES[ending], ending)
         await trio.sleep(6 * interval_s)
