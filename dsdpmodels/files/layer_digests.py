@@ -7,6 +7,9 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from dsdpmodels.cores import usual_threads
 
 from ._digest_cache import DigestEntry
 from ._gguf.blocks import Matrix
@@ -52,7 +55,8 @@ def layer_digests(
             layer, short = (NON_LAYER_KEY, name) if found is None else (str(int(found[1])), found[2])
             if layer in tensors:
                 tensors[layer][short] = tensor
-        known |= {layer: weights_digest(layer_tensors) for layer, layer_tensors in tensors.items()}
+        with ThreadPoolExecutor(usual_threads(), "dsdp-hashing") as pool:
+            known |= zip(tensors, pool.map(weights_digest, tensors.values()))
         if seen is not None and seen.size >= LARGE:
             seen.keep(json.dumps(known))
     return known

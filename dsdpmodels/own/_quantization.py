@@ -19,8 +19,8 @@ from .panels import smin
 T = TypeVar("T")
 GROUP = 32
 """Weights along k that share their scales."""
-TOGETHER = 1 << 18
-"""Weights quantized per chunk, sized to stay in the CPU cache."""
+TOGETHER = 1 << 20
+"""Weights quantized per chunk. With a quarter of this, threads spend half their time waiting for the GIL."""
 
 i8x8 = ir.VectorType(ir.IntType(8), LANES)
 i32x4 = ir.VectorType(i32, 4)

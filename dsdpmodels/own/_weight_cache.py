@@ -12,6 +12,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -167,13 +168,14 @@ class CacheEntry:
 
         def fill(work: Path) -> dict[str, Any]:
             last, head = begin, size
-            with (work / FILE).open("wb") as file:
+            with (work / FILE).open("wb") as file, ThreadPoolExecutor(1, "dsdp-hashing") as hasher:
                 for number, (packing, parts) in enumerate(plan):
                     if number == len(plan) - 1 and (self.part is None or self.part.start == 0):
                         head = file.tell()
                     panels = packing.pack(parts, aligned).data
+                    hashed = hasher.submit(sha256.update, panels)
                     file.write(panels)
-                    sha256.update(panels)
+                    hashed.result()
                     now = time.monotonic()
                     if now - last >= PROGRESS_INTERVAL_S:
                         last, done = now, file.tell() / size
