@@ -140,7 +140,7 @@ class DraftPlanner(VerifierEstimate):
             if option.mode is Mode.TURNS and head > tuning.MIN_GAIN:
                 # Only one of the two runs and is measured, so the drafter gets the same optimism as the head.
                 sigmas = max(sigmas, optimism(option.costs.acceptance))
-            return self.net_speedup(option, rounds, tokens, sigmas, sessions) / _margin(option.mode, sessions)
+            return self.net_speedup(option, rounds, tokens, sigmas, sessions) / self._margin(option.mode, sessions)
 
         def rank(scored: tuple[Option | None, float]) -> float:
             option, speedup = scored
@@ -179,6 +179,14 @@ class DraftPlanner(VerifierEstimate):
             speedup = max(self.net_speedup(best, rounds, tokens, sessions=sessions), 1.0)
         return Decision(self.mode, speedup)
 
+    def _margin(self, mode: Mode, sessions: int) -> float:
+        """Return the factor by which a mode's expected speedup is discounted in a comparison."""
+        if mode is Mode.CONCURRENT:
+            return tuning.CONCURRENT_MARGIN
+        # Drafts spread a batch's sessions out. If they stop midway, the last session finishes alone and slowly.
+        continues = mode is self.mode is Mode.TURNS
+        return tuning.BATCH_MARGIN if sessions > 1 and not continues else 1.0
+
     def _trial_loss(
         self, option: Option, expected: float, rounds: Sequence[float], speedup: float, pauses_drafter: bool
     ) -> float:
@@ -213,13 +221,6 @@ def find_planner(planners: dict[tuple[bytes, str], DraftPlanner], verifier: byte
         return DraftPlanner(drafters=next((each.drafters for key, each in planners.items() if key[1] == target), {}))
 
     return touch(planners, (verifier, target), create, tuning.MAX_VERIFIERS)
-
-
-def _margin(mode: Mode, sessions: int) -> float:
-    """Return the factor by which a mode's expected speedup is discounted in a comparison."""
-    if mode is Mode.CONCURRENT:
-        return tuning.CONCURRENT_MARGIN
-    return tuning.BATCH_MARGIN if sessions > 1 else 1.0
 
 
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:

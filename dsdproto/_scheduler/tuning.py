@@ -41,7 +41,7 @@ MIN_SLOW_RTT_S = 0.05  # seconds; nobody notices a shorter round trip
 # 0.95 of the best fixed setting.
 MIN_PASS_S = 0.003  # seconds; faster targets are not planned for, because message latency is just as long
 HORIZON_TOKENS = 256  # tokens over which a drafter's prefill has to pay off
-BATCH_MARGIN = 1.15  # mean speedup that a batch requires of drafts, since its unluckiest session gains less
+BATCH_MARGIN = 1.15  # mean speedup at which a batch starts drafting, since its unluckiest session gains less
 SWITCH_MARGIN = 1.02  # speedup required to change the drafting mode
 CONCURRENT_MARGIN = 1.1  # speedup required to run drafter and target concurrently, which keeps more cores busy
 NEAR_MARGIN = 1.05  # speedup required to draft on the target's cores instead of on a nearby machine

@@ -23,7 +23,8 @@ from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, of
 
 CPU, GPU = (0.045, 0.005), (0.010, 0.00015)
 """Seconds to stream the target's weights, and to compute one row. The draft model takes an eighth of each."""
-
+BUSY_CPU = (0.033, 0.0055)
+"""Drafts for four users gain about as much as the margin at which they start."""
 
 LOCAL, LAN, WIFI, WAN = "local", 0.0003, 0.003, 0.02
 
@@ -94,6 +95,7 @@ def seconds_without_drafts(device, users):
         (CPU, 1, LOCAL, 1.4),
         (CPU, 4, LOCAL, 1.1),
         (CPU, 4, LAN, 1.1),
+        (BUSY_CPU, 4, LOCAL, 1.03),
         (CPU, 8, LOCAL, 0.98),
         (CPU, 8, LAN, 0.98),
         (CPU, 8, WAN, 0.98),
@@ -102,7 +104,7 @@ def seconds_without_drafts(device, users):
         (GPU, 64, LOCAL, 0.98),
         (GPU, 64, LAN, 0.98),
     ],
-    ids=lambda value: {CPU: "cpu", GPU: "gpu"}.get(value),
+    ids=lambda value: {CPU: "cpu", BUSY_CPU: "busy-cpu", GPU: "gpu"}.get(value),
 )
 def test_drafts_never_slow_a_batch_down(device, users, drafter, speedup):
     assert seconds_without_drafts(device, users) / serve(device, users, drafter)[0] >= speedup
