@@ -1,5 +1,5 @@
 # Everything runs in .venv, which is made on first use. `make help` lists what there is.
-# PYTHON=... chooses the interpreter (3.11 or newer); ARGS=... goes to the command that a target runs.
+# PYTHON=... chooses the interpreter (3.14 or newer); ARGS=... goes to the command that a target runs.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -9,7 +9,7 @@ BIN    := $(VENV)/bin
 PIP    := PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet --disable-pip-version-check
 ARGS   ?=
 # The linter of the page's JavaScript. Its folder names the version, so that another version is installed anew.
-BIOME  := $(VENV)/biome@2.6.11
+BIOME  := $(VENV)/biome@2.6.13
 # For installs with --no-deps, as in docs/reference/installation.md. A test holds the three lists against pyproject.toml.
 CORE       := 'cbor2>=6.3,<7' 'cryptography>=45' 'numpy>=2.0,<3'
 FOR_VLLM   := $(CORE) 'trio>=0.30,<1'
@@ -70,7 +70,7 @@ programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environm
 		tests/http/test_reasoning_settings.py tests/models/test_chat_formats_differential.py \
 		tests/models/test_ollama_converter.py tests/http/test_measuring_tools.py tests/http/test_compliance.py $(ARGS)
 
-platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in an hour or more (as root; ARGS="-k arm")
+platforms: $(VENV)/.tests ## ARM, old x86, Windows, the latest Python and GPUs under emulators, in an hour or more (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
 	$(PYTEST) -n 2 -m platforms tests/platforms $(ARGS)
 
@@ -93,7 +93,7 @@ clean: ## remove what was made here; pulled models stay
 	rm -rf $(VENV) $(VLLM) $(PROGRAMS) .platforms build dist *.egg-info .pytest_cache .hypothesis .mypy_cache .ruff_cache
 
 $(VENV)/.made:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "$(PYTHON) is Python %d.%d; 3.11 or newer is needed: make PYTHON=python3.12" % sys.version_info[:2])'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "$(PYTHON) is Python %d.%d; 3.14 or newer is needed: make PYTHON=python3.14" % sys.version_info[:2])'
 	@echo "making $(VENV) ..."
 	@$(PYTHON) -m venv $(VENV)
 	@touch $@

@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install system packages
         run: sudo .ci/install
       - name: Run the slow tests, as root for network namespaces

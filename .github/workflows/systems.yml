@@ -20,10 +20,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { os: ubuntu-latest, python: "3.11" }
-          - { os: ubuntu-24.04-arm, python: "3.14" }
-          - { os: macos-latest, python: "3.13" }
-          - { os: windows-latest, python: "3.12" }
+          - { os: ubuntu-latest, python: "3.14" }
+          - { os: ubuntu-24.04-arm, python: "3.15" }
+          - { os: macos-latest, python: "3.15" }
+          - { os: windows-latest, python: "3.15" }
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     steps:

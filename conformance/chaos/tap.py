@@ -111,8 +111,7 @@ class Tap:
             with trio.move_on_after(CLOSE_TIMEOUT_S):
                 await sink.aclose()
         except trio.BrokenResourceError as error:
-            cause = error.__cause__  # Python 3.11.2 reports an EOF as a plain SSLError.
-            if isinstance(cause, ssl.SSLEOFError) or "UNEXPECTED_EOF" in str(cause):
+            if isinstance(error.__cause__, ssl.SSLEOFError):
                 # Half-closed: the other direction may continue.
                 with suppress(*BROKEN):
                     await sink.transport_stream.send_eof()

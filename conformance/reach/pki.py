@@ -100,7 +100,6 @@ class Identity:
         :param version: the highest version of TLS to speak.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
-        context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # Python 3.11.2 sets it by default.
         context.minimum_version = ssl.TLSVersion.TLSv1_2 if version else ssl.TLSVersion.TLSv1_3
         context.maximum_version = version or ssl.TLSVersion.TLSv1_3
         context.check_hostname = False

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -24,8 +24,6 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import read_draft
 from dsdpsystem._install import install_command
 from reference_nodes.text.vocabulary import Vocabulary
-
-T = TypeVar("T")
 
 PLAIN, NGRAM, DRAFT = "llama.cpp", "llama.cpp n-gram", "llama.cpp draft"
 MODES = (PLAIN, NGRAM, DRAFT)
@@ -212,7 +210,7 @@ def flash_attention_is_faster(
     return fastest(engines, prompt, prefill)
 
 
-def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> T:
+def fastest[T](engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> T:
     """Return the key of the engine with the fastest decoding, or with `reads`, the fastest prefill.
 
     Trials are interleaved and each engine's best time counts, because a trial can take 50% longer when it is the first

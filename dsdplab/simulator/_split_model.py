@@ -188,7 +188,7 @@ class SimulatedHead(TableVerifier):
 
     # ------------------------------------------------------------ layers
 
-    def _compute(self, new: Sequence[int], ends: set[int]) -> Generator[RowsWanted, RowsGiven, None]:
+    def _compute(self, new: Sequence[int], ends: set[int]) -> Generator[RowsWanted, RowsGiven]:
         """Compute the `new` slots. The last layer's output is needed only for `ends`, where tokens are sampled."""
         rows = []
         for slot in new:
@@ -213,7 +213,7 @@ class SimulatedHead(TableVerifier):
             if rows is not None:
                 return rows
 
-    def _feed(self, stage: int, slots: Collection[int]) -> Generator[RowsWanted, RowsGiven, None]:
+    def _feed(self, stage: int, slots: Collection[int]) -> Generator[RowsWanted, RowsGiven]:
         """Ensure that a stage has these slots and their ancestors."""
         while lacking := sorted((self._ancestors(slots) | set(slots)) - self._computed[stage]):
             yield from self._request_rows(stage, lacking, False)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from ._compile_limits import trial_compile
 from ._matcher import text_of
 
 if TYPE_CHECKING:
     pass
-
-Result = TypeVar("Result")
 
 
 def check_grammar(kind: int, grammar: bytes) -> None:

@@ -7,17 +7,15 @@ import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dsdpmodels.disk import NoHome, home, replace_file
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-T = TypeVar("T", bound="DataclassInstance")
 
-
-def cached(key: str, kind: type[T], measure: Callable[[], T]) -> T:
+def cached[T: "DataclassInstance"](key: str, kind: type[T], measure: Callable[[], T]) -> T:
     """Return the stored result for `key`. If there is none or it is damaged, call `measure` and store its result."""
     file = None
     with contextlib.suppress(NoHome, OSError, ValueError, TypeError):

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 import numpy as np
 
@@ -33,7 +32,6 @@ MAX_COPY_RATIO = 32
 """Maximum positions that a fork may copy for each position that it avoids recomputing."""
 MAX_CPU_COPY_RATIO = 128
 """The same within a shared context on a CPU, where computing is slower and the copy needs no new context."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +230,7 @@ class Engine:
         """Return the logits of each request's wanted nodes: float32 [vocab_size] each, read-only."""
         return self._recovering(lambda: self._logits(requests, wanted))
 
-    def _recovering(self, compute: Callable[[], T]) -> T:
+    def _recovering[T](self, compute: Callable[[], T]) -> T:
         """Call `compute`. If that loses the shared context, recreate it and try once more."""
         if not isinstance(sessions := self._sessions, SharedSessions):
             return compute()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import numpy as np
 
@@ -33,11 +33,8 @@ class Cache(Protocol):
     def copy_from(self, other: Self, sequence: int) -> None: ...
 
 
-C = TypeVar("C", bound=Cache)
-
-
 @dataclass(slots=True)
-class Session(Generic[C]):
+class Session[C: Cache]:
     """The cached state of one session."""
 
     context: C
@@ -71,7 +68,7 @@ class Session(Generic[C]):
         self._compared = (), 0
 
 
-class Sessions(Generic[C]):
+class Sessions[C: Cache]:
     """All sessions of a model. Their caches grow with them, and together hold at most `cells` positions.
 
     `opens(positions)` creates an empty cache, whose size is a multiple of `STEP`. `most`: the maximum number of caches,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import TypeVar
 
 import numpy as np
 from llvmlite import ir
@@ -16,7 +15,6 @@ from dsdpmodels.files._gguf.blocks import Blocks, Matrix, release_matrix
 from .jit import LANES, Emitter, Library, f32p, i16p, i16x8, i32, i32p, i32x8, i64
 from .panels import smin
 
-T = TypeVar("T")
 GROUP = 32
 """Weights along k that share their scales."""
 TOGETHER = 1 << 20
@@ -26,7 +24,7 @@ i8x8 = ir.VectorType(ir.IntType(8), LANES)
 i32x4 = ir.VectorType(i32, 4)
 
 
-def map_chunks(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> list[T]:
+def map_chunks[T](matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> list[T]:
     """Call `work(row offset, chunk of rows)` for all rows of vertically stacked matrices, on all cores.
 
     All matrices but the last must have a multiple of 8 rows. Mapped file pages are released right after use.

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from urllib.parse import quote
 
 from dsdpmodels.http_client import REQUEST_ERRORS, REQUEST_TIMEOUT_S, HttpClient, is_loading, is_unauthorized
@@ -19,7 +19,6 @@ LOADING_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 0.5
 MAX_MODELS_SHOWN = 8
 
-T = TypeVar("T")
 API_KEY_VARIABLE = "DSDP_DRAFT_KEY"
 
 
@@ -49,7 +48,7 @@ class ServerInfo:
         return {"model": self.model} if self.model else {}
 
 
-def when_ready(url: str, attempt: Callable[[], T], report: Callable[[str], None]) -> T:
+def when_ready[T](url: str, attempt: Callable[[], T], report: Callable[[str], None]) -> T:
     """Repeat ``attempt`` while the server is loading, and return its result. Request errors become ServerError."""
     deadline = time.monotonic() + LOADING_TIMEOUT_S
     reported = False

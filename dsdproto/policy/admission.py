@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from dsdproto.policy.fair_share import RecentUse, caller_of, fair_order, user_of
 
@@ -55,9 +55,6 @@ class Tenant(Protocol):
         ...
 
 
-T = TypeVar("T", bound=Tenant)
-
-
 @dataclass(slots=True)
 class Forecast:
     """Estimate of output length: :attr:`usual` is the 90th percentile of recently completed sessions."""
@@ -83,7 +80,7 @@ def _same_tag(tenant: Tenant) -> bytes:
 
 
 @dataclass(slots=True)
-class Admission(Generic[T]):
+class Admission[T: Tenant]:
     """Admitted and queued sessions, under limits on their number and on their total KV cache positions.
 
     :param positions: capacity of the KV cache; None for no limit.

@@ -10,12 +10,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import TypeVar
 
 from dsdproto.effects import LinkUp
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
-
-T = TypeVar("T")
 
 CALLER_BYTES = 16
 USE_WINDOW_S = 10.0
@@ -77,7 +74,7 @@ class RecentUse:
                 self._fractions[name] = self._fractions.get(name, 0.0) + positions * per_position
 
 
-def fair_order(
+def fair_order[T](
     items: Sequence[T], tag: Callable[[T], bytes], use: Callable[[bytes], float], running: Iterable[bytes] = ()
 ) -> list[T]:
     """Return the items in the order in which to serve them. Ties, and the items of one user, keep their order.
@@ -102,7 +99,7 @@ def fair_order(
     return [items[index] for index in order]
 
 
-def least_served(items: Sequence[T], tag: Callable[[T], bytes], use: Callable[[bytes], float]) -> list[T]:
+def least_served[T](items: Sequence[T], tag: Callable[[T], bytes], use: Callable[[bytes], float]) -> list[T]:
     """Return the items of the user who has had least, of the caller that has had least."""
     tags = [tag(each) for each in items]
     first = min(tags, key=lambda each: (use(caller_of(each)), use(each)), default=None)

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from reference_nodes.callers.caller import RIGHTS, Caller, current_caller
 
-Result = TypeVar("Result")
 REACHES = sorted({each.reach for each in RIGHTS.values()})
 
 
@@ -101,7 +100,7 @@ class FairThreads:
         self._threads = threads
         self._shares = trio.lowlevel.RunVar[Shares]("shares")
 
-    async def run(self, work: Callable[..., Result], *arguments: Any) -> Result:
+    async def run[Result](self, work: Callable[..., Result], *arguments: Any) -> Result:
         """Run ``work`` in a thread. If the task is cancelled while it waits, ``work`` never starts."""
         self._shares.set(shares := self._shares.get(Shares(self._threads, self._threads)))
         await shares.acquire(caller := current_caller.get(), 1)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from dsdproto.registry import Role
 from dsdproto.roles._pool_stages import PoolFault
@@ -364,6 +364,5 @@ class Tick:
 
 Event = Start | OpenFailed | Observed | DiskScanned | SettingsChanged | ModelRequested | Done | Tick
 
-T = TypeVar("T")
-Steps = Generator[Request | None, Any, T]
+type Steps[T] = Generator[Request | None, Any, T]
 """A job yields a request and resumes with its result or error. After yielding None, it resumes at the next event."""

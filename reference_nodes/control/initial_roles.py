@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -51,7 +51,6 @@ from reference_nodes.text.models.fetching import ensure_model, ensure_models
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust.limits import check_roles
 
-T = TypeVar("T")
 PROBE_WAIT_S = 30.0
 """How long a joining machine waits for the others to find out whether they want a pool."""
 
@@ -81,7 +80,7 @@ def prefetch(settings: UpSettings, saved: SavedState, joined: bool) -> None:
     ensure_models(roles, model, settings.draft_model, settings.compute, layers=layers, pooled=pooled)
 
 
-async def _blocking(function: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
+async def _blocking[T](function: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
     return await trio.to_thread.run_sync(partial(function, *arguments, **keywords), abandon_on_cancel=True)
 
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -46,10 +45,8 @@ MODEL_ERRORS = (ModelError, BackendError, OSError)
 
 log = logging.getLogger("dsdp.up")
 
-T = TypeVar("T")
 
-
-async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Run a blocking call, and abandon it if cancelled. Raises ModelError for any failure."""
     try:
         return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)

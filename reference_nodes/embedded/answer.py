@@ -116,7 +116,7 @@ class Answer:
         with closing(self.parts()) as blocks:
             yield from filter(None, (tuple(pieces_of(parts)) for parts in blocks))
 
-    def parts(self) -> Generator[tuple[OutputPart, ...], None, None]:
+    def parts(self) -> Generator[tuple[OutputPart, ...]]:
         """Like :meth:`pieces`, but include reasoning and tool calls. Each part has ``kind``, ``text``, ``origin``."""
         try:
             if not self._over:

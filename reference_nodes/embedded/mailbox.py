@@ -6,14 +6,11 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 import sniffio
 
-Item = TypeVar("Item")
 
-
-class Mailbox(Generic[Item]):
+class Mailbox[Item]:
     """An unbounded FIFO queue. Any thread may ``put``; only one reader may wait at a time."""
 
     def __init__(self) -> None:
@@ -46,7 +43,7 @@ class Mailbox(Generic[Item]):
             await wait()
 
 
-async def in_thread(function: Callable[[], Item]) -> Item:
+async def in_thread[Item](function: Callable[[], Item]) -> Item:
     """Run ``function`` in a worker thread under asyncio or Trio, and return its result."""
     if sniffio.current_async_library() == "trio":
         import trio

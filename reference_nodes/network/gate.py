@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
@@ -26,7 +25,6 @@ from reference_nodes.network.connect_errors import AWAY, NotTls, TimedOut, expla
 from reference_nodes.network.tls import CONNECT_SECONDS, websockets
 from reference_nodes.network.transport import CountingStream, peer_name
 
-T = TypeVar("T")
 GuestHandler = Callable[[], Awaitable[None]]
 Guests = Callable[[trio.SocketStream, bytes, str], Awaitable[GuestHandler | None]]
 """(connection, HTTP request head, address) -> the handler for the connection, or None if it is not a guest's"""
@@ -104,7 +102,7 @@ class Gate:
         self._log_state: dict[int, tuple[float, int]] = {}
         """by log level: when the next line may be written, and how many were suppressed"""
 
-    async def receive(self, transport: trio.SocketStream, handshake: Callable[[Arrival], Awaitable[T]]) -> T | None:
+    async def receive[T](self, transport: trio.SocketStream, handshake: Callable[[Arrival], Awaitable[T]]) -> T | None:
         """Return the result of the handshake ``handshake``. Return None and close the connection if there is none."""
         where = peer_name(transport)
         visit, met, arrival = _PendingHandshake(source_of(where)), None, None
@@ -146,7 +144,7 @@ class Gate:
         self._visits.append(pending)
         return True
 
-    async def _handshake(self, source: str, arrival: Arrival, handshake: Callable[[Arrival], Awaitable[T]]) -> T:
+    async def _handshake[T](self, source: str, arrival: Arrival, handshake: Callable[[Arrival], Awaitable[T]]) -> T:
         own = _lru_insert(self._budgets, source, self._budgets.get(source) or _TokenBucket(*FAILURE_LIMIT))
         budgets = [own] if source in self._authenticated else [own, self._global_budget]
         if any(budget.spent for budget in budgets):
@@ -172,7 +170,7 @@ class Gate:
         self._log.log(level, "refused a connection from %s: %s%s", source, text, more)
 
 
-def _lru_insert(table: dict[str, T], key: str, value: T) -> T:
+def _lru_insert[T](table: dict[str, T], key: str, value: T) -> T:
     """Insert ``key`` as the newest entry, and evict the oldest if the table is over its limit."""
     table.pop(key, None)
     table[key] = value

@@ -7,7 +7,6 @@ may belong to another machine.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
@@ -15,11 +14,8 @@ from dsdproto.errors import NodeError
 
 ATTEMPT_DELAY_S = 0.25
 
-Address = TypeVar("Address")
-Result = TypeVar("Result")
 
-
-async def first_success(
+async def first_success[Address, Result](
     addresses: Iterable[Address],
     attempt: Callable[[Address], Awaitable[Result]],
     on_error: Callable[[NodeError], object] = lambda error: None,

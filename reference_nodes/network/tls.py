@@ -81,8 +81,6 @@ def join_client_context() -> ssl.SSLContext:
 
 def _bare(protocol: int, *alpn: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    # Python 3.11.2 sets this by default, which makes a cut connection look like an orderly close.
-    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

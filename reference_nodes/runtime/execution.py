@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import TypeVar
 
 from dsdpmodels.base import (
     BackendError,
@@ -19,9 +18,6 @@ from dsdproto.roles.work import (
 )
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.wire.messages import Sampling
-
-Item = TypeVar("Item")
-Answer = TypeVar("Answer")
 
 
 class Samplers:
@@ -60,7 +56,7 @@ def update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | Draft
         backend.share(new, source, length)
 
 
-def run_batch(items: Sequence[Item], run: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
+def run_batch[Item, Answer](items: Sequence[Item], run: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
     """Return the results in order. If one item makes the backend reject the batch, run each item separately."""
     if not items:
         return []

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import TypeVar
 
 from reference_nodes.callers.shares import FairThreads
 from reference_nodes.text.request import Request
 from reference_nodes.text.schema.nesting import size_of
 
-Result = TypeVar("Result")
 LONG_BYTES = 1 << 18
 """Minimum input size for :attr:`Pool.LONG`."""
 THREADS = 2
@@ -42,6 +40,6 @@ def size_of_request(request: Request) -> int:
     return size_of((request.messages, request.prompt, infill, prefix, request.tools, request.variables), LONG_BYTES)
 
 
-async def run_in_pool(pool: Pool, work: Callable[[], Result]) -> Result:
+async def run_in_pool[Result](pool: Pool, work: Callable[[], Result]) -> Result:
     """Run ``work`` in one of the pool's threads, and return its result."""
     return await _pools[pool].run(work)

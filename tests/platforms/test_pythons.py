@@ -1,4 +1,4 @@
-"""The demo runs on newer Python versions with their latest packages (see setup/pythons.sh)."""
+"""The demo runs on the latest Python with its latest packages (see setup/pythons.sh)."""
 
 from __future__ import annotations
 
@@ -10,6 +10,5 @@ from tests.platforms.locations import PLATFORMS
 pytestmark = [pytest.mark.platforms, pytest.mark.model]
 
 
-@pytest.mark.parametrize("version", ["3.13", "3.14"])
-def test_the_demo(version: str) -> None:
-    guests.check_demo(str(PLATFORMS / f"python{version}" / "bin" / "python"), "--max-tokens", "16")
+def test_the_demo() -> None:
+    guests.check_demo(str(PLATFORMS / "python3.15" / "bin" / "python"), "--max-tokens", "16")

@@ -13,12 +13,13 @@ from tests.support.example_adapters import ROOT
 EXAMPLE = ROOT / "conformance" / "examples" / "node"
 
 
-def node_version() -> tuple[int, ...]:
-    """Major and minor version of the installed Node.js, or an empty tuple if there is none."""
+def node_version() -> int:
+    """Major version of the Node.js that is installed; 0: none."""
     if shutil.which("node") is None:
-        return ()
+        return 0
     output = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout
-    return tuple(map(int, re.findall(r"\d+", output)[:2]))
+    found = re.match(r"v(\d+)\.", output)
+    return int(found.group(1)) if found else 0
 
 
-needs_node = pytest.mark.skipif(node_version() < (20, 12), reason="there is no Node.js 20.12 or later here")
+needs_node = pytest.mark.skipif(node_version() < 26, reason="there is no Node.js 26 or later here")

@@ -78,8 +78,6 @@ def _extract(commit: str, folder: Path) -> None:
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"this checkout has no history with commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-        # Python 3.11.2 has no extraction filters.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
 
 

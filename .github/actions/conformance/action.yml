@@ -1,5 +1,5 @@
 name: DSDP conformance
-description: Test an implementation of DSDP with the conformance suite. It needs Python 3.11 or later as python3.
+description: Test an implementation of DSDP with the conformance suite. It needs Python 3.14 or later as python3.
 
 inputs:
   adapter:

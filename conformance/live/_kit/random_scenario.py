@@ -12,7 +12,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import trio
 
@@ -23,18 +23,16 @@ from conformance.trial import Trial
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 
-L = TypeVar("L", bound="RandomScenario")
-T = TypeVar("T")
 RETRY_INTERVAL_S = 0.1
 LOG_NOTE = "story of seed"
 """The start of the note that lists a scenario's events."""
 FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
 """Feature sets from which each mock peer picks one to announce: TREES (1), SCORES (3), ORIGINS (5), FOLLOWERS (7)."""
-Act = Callable[[L], Awaitable[str | None]]
+type Act[L: RandomScenario] = Callable[[L], Awaitable[str | None]]
 """Performs one event and returns a short description, or None if the event cannot happen now."""
 
 
-async def retry_if_overloaded(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
+async def retry_if_overloaded[T](trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
     """Call ``begin`` to start a session, retrying on OVERLOADED: the node may not have seen other sessions end yet."""
     deadline = trial.elapsed + trial.seconds()
     while True:
@@ -78,7 +76,7 @@ class RandomScenario:
         """Stop injecting faults, and check that everything not abandoned finishes correctly."""
 
 
-def act(weight: int) -> Callable[[Act[L]], Act[L]]:
+def act[L: RandomScenario](weight: int) -> Callable[[Act[L]], Act[L]]:
     """Mark a method of a :class:`RandomScenario` as an action with this relative weight."""
 
     def mark(method: Act[L]) -> Act[L]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -23,7 +23,6 @@ OnEnlist = Callable[["MockVoter", Enlist, Enlisted], Awaitable[Any]]
 """(hand, request, right answer) -> what to say; None: nothing."""
 OnPrepare = Callable[["MockVoter", int, Prepare, Vote], Awaitable[Any]]
 """(hand, channel, request, right answer) -> what to say; None: nothing."""
-M = TypeVar("M")
 VOTER_TIMEOUT_S = 1.5
 """Seconds after ENLIST beyond which a leader may time a voter out. The default timeout is 2 s (clause Q-44)."""
 MAX_SUITE_DELAY_S = 1.0
@@ -170,7 +169,7 @@ class MockVoter(Mock):
     async def vote(self, prepare: Prepare) -> None:
         await self.say(_vote_for(prepare))
 
-    async def expect(self, kind: type[M], clause: str) -> M:
+    async def expect[M](self, kind: type[M], clause: str) -> M:
         """Return the next message, which must be a ``kind``. COMMIT messages before it are recorded and skipped."""
         while True:
             message = (await self.peer.anything(self.channel, clause, name_of(kind))).message

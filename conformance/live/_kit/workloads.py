@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import cycle, islice
 from random import Random
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -35,7 +35,6 @@ from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS, CommitProfile, DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
-Job = TypeVar("Job")
 Restart = Callable[[], Awaitable[None]]
 DRAFT_CREDIT = 2
 QUIET_S = 0.2  # Seconds without a message after which a drafter is taken to have finished.
@@ -109,7 +108,7 @@ def whole_stream(session: Session) -> tuple[tuple[int, ...], Finish]:
     return tokens[len(session.prompt) :], finish
 
 
-class Driver(ABC, Generic[Job]):
+class Driver[Job](ABC):
     """Runs workloads against one role. A job is the state of one open session."""
 
     def __init__(self, t: LiveHarness, model: Model, max_context: int, restart: Restart | None = None) -> None:
@@ -170,7 +169,7 @@ class Driver(ABC, Generic[Job]):
         return jobs
 
 
-class _WorkerDriver(Driver[Job]):
+class _WorkerDriver[Job](Driver[Job]):
     async def connect(self) -> None:
         await super().connect()
         self.model = await self.t.model()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dsdplab.simulator.plan._columns import DATE_FORMAT_HINT, BadCell, counts, times
 from dsdplab.simulator.plan.schema import ScenarioError
@@ -26,7 +26,6 @@ DATED = 1e8
 SPREADSHEET_DAYS = (43_000, 55_000)
 """The range of spreadsheet serial dates (days since 1900) for 2017 to 2050."""
 
-T = TypeVar("T")
 Row = tuple[int, dict[str, Any]]
 """A line number, and the line's fields by lowercase name."""
 
@@ -117,7 +116,7 @@ def _wanted(trace_format: Format) -> str:
 def _lines(rows: Sequence[Row], trace_format: Format, separator: str, path: Path) -> Iterator[TraceLine]:
     """Convert each row to a TraceLine. Raises ScenarioError."""
 
-    def column(name: str, read: Callable[[Sequence[Any]], list[T]]) -> list[T]:
+    def column[T](name: str, read: Callable[[Sequence[Any]], list[T]]) -> list[T]:
         try:
             return read([row.get(name.lower()) for _, row in rows])
         except BadCell as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, fields
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -21,7 +21,6 @@ TOP = ("model.embed_tokens.weight", "model.norm.weight", "lm_head.weight")
 LAYER_INPUTS = "model.embed_tokens_per_layer.weight"
 IMAGE_FIELDS = ("reads_images", "padding_token", "bidirectional", "rope_sections")
 """Fields that no text depends on. Digests omit them, so that models keep their released numeric profiles."""
-B = TypeVar("B", bound=Block)
 
 
 @dataclass(frozen=True)
@@ -46,7 +45,7 @@ class Architecture:
     padding_token: int = 0
     """The token whose per-layer embeddings image rows use."""
 
-    def blocks(self, kind: type[B], part: range | None = None) -> Iterator[B]:
+    def blocks[B: Block](self, kind: type[B], part: range | None = None) -> Iterator[B]:
         """Yield the blocks of a type in the layers of `part` (None: all)."""
         layers = self.layers if part is None else self.layers[part.start : part.stop]
         return (block for layer in layers for block in layer if isinstance(block, kind))

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable
 from importlib import import_module
 from time import sleep
-from typing import Any, BinaryIO, Protocol, TypeVar
+from typing import Any, BinaryIO, Protocol
 from urllib.parse import urlsplit
 from urllib.request import getproxies
 
@@ -32,7 +32,6 @@ PLAIN_NAME = re.compile(r"[^./\\][^/\\]*")
 NOT_A_HUB_MESSAGE = "the response is not from a Hugging Face hub; it may be a proxy's page"
 log = logging.getLogger("dsdp.models")
 
-T = TypeVar("T")
 OffsetCallback = Callable[[int], None]
 """Progress callback. Takes the file offset that the download has reached."""
 
@@ -206,7 +205,7 @@ def file_metadata(name: HubName, file: str, commit: str) -> tuple[Any, dict[str,
     return found, headers
 
 
-def with_retries(name: HubName, request: Callable[[], T], bytes_done: Callable[[], int] | None = None) -> T:
+def with_retries[T](name: HubName, request: Callable[[], T], bytes_done: Callable[[], int] | None = None) -> T:
     """Return `request()`, retrying after transient failures. Raise the last error if the retries run out.
 
     :param bytes_done: returns a download's progress. Any progress resets the failure count.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._chat_formats import select_templates
@@ -26,7 +26,6 @@ EXTRA = ("additional_special_tokens", "extra_special_tokens")
 """Configuration fields that list further special tokens, unnamed or with arbitrary names."""
 _MAX_MEMOIZED = 64
 _memoized: dict[tuple[object, ...], object] = {}
-_T = TypeVar("_T")
 
 
 def _content(token: Any) -> Any:
@@ -222,7 +221,7 @@ class TokenizerFiles:
             prepend_scheme="never" if self.config.get("add_prefix_space") is False else scheme, split=False
         )
 
-    def memoized(self, compute: Callable[[TokenizerFiles], _T]) -> _T:
+    def memoized[T](self, compute: Callable[[TokenizerFiles], T]) -> T:
         """Return `compute(self)`, computed once per content of tokenizer.json and of the settings that affect it.
 
         This is for small results such as digests. A starting node needs them a dozen times, and parsing is slow.
@@ -240,7 +239,7 @@ class TokenizerFiles:
             if len(_memoized) >= _MAX_MEMOIZED:
                 _memoized.clear()
             _memoized[key] = value
-        return cast(_T, value)
+        return cast(T, value)
 
     def entries(self) -> list[str]:
         """Return the raw vocabulary by id, including added tokens. Unused ids have empty entries."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from llvmlite import ir
@@ -35,7 +35,6 @@ MATRIX_FIELDS = ("product", "weights", "bytes")
 """The kernel arguments of a matrix: the matmul function for its packing, its address and its size in bytes."""
 Array = tuple[ir.Value, int]
 """Rows of floats: the address of the first, and their stride."""
-B = TypeVar("B", bound=Block)
 KERNEL = ir.FunctionType(ir.VoidType(), [i64p, i64p, i64p])
 _GEMM = ir.FunctionType(ir.VoidType(), [*PRODUCT, i64p])
 
@@ -103,7 +102,7 @@ class Projection(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BlockKernel(ABC, Generic[B]):
+class BlockKernel[B: Block](ABC):
     """A block's kernel, with everything that it is specialized for."""
 
     block: B
@@ -185,7 +184,7 @@ class BlockEmitter(Emitter):
             self._norm, [source[0], i64(source[1]), self.block_arg(weight), out[0], i64(out[1])], MIN_PARALLEL_ROWS
         )
 
-    def project(self, kind: BlockKernel[B]) -> None:
+    def project[B: Block](self, kind: BlockKernel[B]) -> None:
         """Emit the input projections. One that is fused into the previous matmul has 0 column groups and is skipped."""
         for name, offset, columns in kind.projections:
             groups = self.block_arg(f"{name} groups", i64)

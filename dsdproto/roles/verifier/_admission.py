@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from dsdproto.effects import Effect, Key, Send, SetTimer
 from dsdproto.errors import PeerError
@@ -50,11 +50,8 @@ class WaitingSession(Tenant, Protocol):
         ...
 
 
-S = TypeVar("S", bound=WaitingSession)
-
-
 @dataclass(slots=True)
-class AdmissionQueue(Generic[S]):
+class AdmissionQueue[S: WaitingSession]:
     """Admits and evicts sessions, and reports progress for those that wait."""
 
     admission: Admission[S]

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from dsdproto.effects import Key
 from dsdproto.policy.admission import Admission, Tenant
@@ -51,11 +51,8 @@ class FollowedSession(Tenant, Protocol):
         ...
 
 
-S = TypeVar("S", bound=FollowedSession)
-
-
 @dataclass(slots=True)
-class Follower(Generic[S]):
+class Follower[S: FollowedSession]:
     """A followed or audited session, and the progress of checking its tokens."""
 
     session: S
@@ -74,7 +71,7 @@ class Follower(Generic[S]):
 
 
 @dataclass(slots=True)
-class Followers(Generic[S]):
+class Followers[S: FollowedSession]:
     """All sessions that a verifier follows or audits, the most recently updated last."""
 
     all: dict[Key, Follower[S]] = field(default_factory=dict)

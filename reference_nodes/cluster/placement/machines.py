@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from dsdproto.policy._layer_split import LayerRange, chain_layers, gaps
 from dsdproto.wire.messages import PoolFit
 
 Span = tuple[int, int]
 """A half-open range of layers. A model that cannot be split counts as one layer."""
-K = TypeVar("K")
 
 
 class PooledSpan(tuple[int, int]):
@@ -142,7 +140,7 @@ def copies(spans: Collection[Span], layers: int) -> int:
     return sum(span == (0, layers) for span in spans) + has_pipeline
 
 
-def pool_chain(spans: Mapping[K, Span], layers: int) -> list[K]:
+def pool_chain[K](spans: Mapping[K, Span], layers: int) -> list[K]:
     """Return the keys of the fewest spans that follow each other from the first layer to the last, or an empty list."""
     keys = list(spans)
     chain = chain_layers(0, layers, [LayerRange(number, *spans[key]) for number, key in enumerate(keys)])

@@ -16,7 +16,6 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from tempfile import SpooledTemporaryFile
-from typing import TypeVar
 
 import trio
 
@@ -25,7 +24,6 @@ from reference_nodes.http.base.asgi import MAX_BODY, MAX_BODY_IN_MEMORY
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.text.image_input import TOO_LARGE, decode_inline
 
-Result = TypeVar("Result")
 BASE64_START = re.compile(rb'(?<!\\)"(?i:data:[^",]{0,128},)?[A-Za-z0-9+/_\\-]{256}')
 OVERLAP_BYTES = 512
 """Longer than any match of that pattern."""
@@ -88,7 +86,7 @@ class SpooledBody:
             self._file.seek(start)
             return self._file.read(size)
 
-    def parse(self, parser: Callable[[bytes], Result]) -> tuple[Result, bytes]:
+    def parse[Result](self, parser: Callable[[bytes], Result]) -> tuple[Result, bytes]:
         """Return the parser's result, and the body without its images. Blocks. Raises :class:`ApiError`."""
         prefix = secrets.token_hex(8)
         spans = {f"{prefix}{index}": span for index, span in enumerate(self._find_strings())}

@@ -6,14 +6,13 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from reference_nodes.http.base.errors import ApiError, invalid
 from reference_nodes.http.base.spooled_body import discard_references
 from reference_nodes.http.parsers.tracking import TrackedObject, track, unread_at_root, unwrap
 from reference_nodes.text.schema.nesting import deeper_than
 
-Value = TypeVar("Value")
 MAX_VALUES = 1 << 18
 """Maximum commas in a body, equal to the maximum tokens in a sequence. Parsing more would be slow and pointless."""
 MAX_DEPTH = 200
@@ -59,12 +58,12 @@ class Fields:
         """Consume a field without checking its type. Returns None if it is absent."""
         return None if self._left.pop(field, None) is None else self.tracked.consume(self._aliases.get(field, field))
 
-    def take(self, field: str, kind: type[Value]) -> Value | None:
+    def take[Value](self, field: str, kind: type[Value]) -> Value | None:
         """Consume a field of type ``kind``, or return None if absent. 1 equals 1.0. Raises :class:`ApiError`."""
         value = self.raw(field)
         return None if value is None else checked(value, kind, self.name(field))
 
-    def take_if(self, field: str, kind: type[Value]) -> Value | None:
+    def take_if[Value](self, field: str, kind: type[Value]) -> Value | None:
         """Consume a field only if it has type ``kind``."""
         return self.raw(field) if isinstance(self._left.get(field), kind) else None
 
@@ -106,7 +105,7 @@ class Fields:
         """Consume the remaining fields, to pass them to another parser."""
         return {field: self.raw(field) for field in list(self._left)}
 
-    def need(self, field: str, kind: type[Value]) -> Value:
+    def need[Value](self, field: str, kind: type[Value]) -> Value:
         """Consume a required field. Raises :class:`ApiError`."""
         value = self.take(field, kind)
         if value is None:
@@ -136,7 +135,7 @@ def same(one: object, other: object) -> bool:
     return one == other and isinstance(one, bool) == isinstance(other, bool)
 
 
-def agreed(aliases: Mapping[str, Value | None]) -> Value | None:
+def agreed[Value](aliases: Mapping[str, Value | None]) -> Value | None:
     """Return the value of a setting that has several names, or None. Raises :class:`ApiError` if they disagree."""
     given = [name for name, value in aliases.items() if value is not None]
     for name in given[1:]:
@@ -145,7 +144,7 @@ def agreed(aliases: Mapping[str, Value | None]) -> Value | None:
     return aliases[given[0]] if given else None
 
 
-def checked(value: object, kind: type[Value], name: str) -> Value:
+def checked[Value](value: object, kind: type[Value], name: str) -> Value:
     """Return ``value`` if it has type ``kind``. Raises :class:`ApiError`."""
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         value = float(value) if abs(value) < 1 << 64 else math.inf

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TypeAlias
 
 MAX_DEPTH = 100
 """Maximum nesting depth of groups and repetitions."""
@@ -66,7 +65,7 @@ class Repeat:
     most: int | None
 
 
-Expression: TypeAlias = Text | CharClass | Rule | Sequence | Choice | Repeat
+type Expression = Text | CharClass | Rule | Sequence | Choice | Repeat
 
 
 def read_gbnf(text: str) -> dict[str, Expression]:

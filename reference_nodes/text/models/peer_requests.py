@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import TypeVar
 
 import trio
 
@@ -22,10 +21,8 @@ PING_INTERVAL_S = 10.0
 POLL_INTERVAL_S = 0.2
 REQUEST_TIMEOUT_S = 900.0
 
-T = TypeVar("T")
 
-
-async def ask_peer(node: Node, link: Link, exchange: Callable[[MessageStream], Awaitable[T]]) -> T:
+async def ask_peer[T](node: Node, link: Link, exchange: Callable[[MessageStream], Awaitable[T]]) -> T:
     """Run ``exchange`` on a new connection to a linked peer.
 
     Raises SourceFailed, also on timeout and when the link ends, whose heartbeats notice a frozen peer much sooner.
@@ -45,7 +42,7 @@ async def ask_peer(node: Node, link: Link, exchange: Callable[[MessageStream], A
     raise SourceFailed(link.reason or "it timed out")
 
 
-async def _connect_and_run(node: Node, link: Link, exchange: Callable[[MessageStream], Awaitable[T]]) -> T:
+async def _connect_and_run[T](node: Node, link: Link, exchange: Callable[[MessageStream], Awaitable[T]]) -> T:
     assert node.identity is not None
     reached = False
     for address in addresses_of(node, link):
@@ -59,7 +56,7 @@ async def _connect_and_run(node: Node, link: Link, exchange: Callable[[MessageSt
     raise SourceFailed("it cannot be reached")
 
 
-async def while_pinging(stream: MessageStream, work: Callable[[], Awaitable[T]]) -> T:
+async def while_pinging[T](stream: MessageStream, work: Callable[[], Awaitable[T]]) -> T:
     """Return the result of ``work``, and meanwhile tell the peer that it continues."""
 
     async def ping() -> None:

@@ -9,10 +9,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Generator
 from functools import cache, partial
-from typing import TypeVar
 
-Result = TypeVar("Result")
-ParseStep = Generator[None, None, Result]
+type ParseStep[Result] = Generator[None, None, Result]
 """A parsing step: a generator that yields whenever it needs more text, and then returns its result."""
 Sink = Callable[[str], object]
 """Callback that receives text as soon as the cursor has consumed it."""
@@ -111,7 +109,7 @@ class Cursor:
             end = self.at
         self.at, self.hit_eof = end, starved
 
-    def ahead(self, step: ParseStep[Result]) -> ParseStep[Result]:
+    def ahead[Result](self, step: ParseStep[Result]) -> ParseStep[Result]:
         """Return the result of a step without moving."""
         start = self.at
         result = yield from step

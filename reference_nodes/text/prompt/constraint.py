@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import islice, takewhile
-from typing import Any, TypeVar
+from typing import Any
 
 from dsdpmodels.grammar import OverBudget, check_grammar, why_expensive
 from dsdproto.registry import GrammarKind
@@ -29,7 +29,6 @@ from reference_nodes.text.request import Request
 from reference_nodes.text.schema.keywords import schemas_in
 from reference_nodes.text.vocabulary import Vocabulary
 
-Part = TypeVar("Part")
 TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 """Matches a reference to a token ID in a Lark grammar."""
 
@@ -144,7 +143,7 @@ def _compiles_if_lenient(grammar: OutputGrammar) -> bool:
     return True
 
 
-def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
+def _until_deadline[Part](parts: Iterable[Part]) -> Iterator[Part]:
     end = time.monotonic() + SEARCH_SECONDS
     return takewhile(lambda _: time.monotonic() < end, parts)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import permutations, takewhile
-from typing import Any, TypeAlias
+from typing import Any
 
 from dsdpmodels.files._json_pointer import resolve
 
@@ -23,9 +23,9 @@ VALUES_PER_STEP = 16
 DEPTH = 12
 """Maximum depth of properties and items to follow, since references may be cyclic."""
 
-SchemaInDocument: TypeAlias = tuple[Any, Any]
+type SchemaInDocument = tuple[Any, Any]
 """A schema, and the document that its ``$ref``s point into."""
-Parts: TypeAlias = list[tuple[Mapping[str, Any], Any]]
+type Parts = list[tuple[Mapping[str, Any], Any]]
 """Schemas that a value must all match, each with its document."""
 
 

@@ -40,10 +40,10 @@ class Wire:
 class Endpoint:
     """What `reference_nodes.network.link.Link` does with a connection."""
 
-    node: "Machine"
+    node: Machine
     connection: Connection
     wire: Wire
-    peer: "Endpoint" = None
+    peer: Endpoint = None
     is_writing: bool = False
     tick_at: float = float("inf")
 

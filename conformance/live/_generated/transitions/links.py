@@ -38,7 +38,7 @@ from dsdproto.wire import cbor
 from dsdproto.wire import messages as m
 from dsdproto.wire.frames import MAX_LENGTH, encode_frame
 
-States = AsyncGenerator[tuple[str, Peer], None]
+States = AsyncGenerator[tuple[str, Peer]]
 """A generator that drives the node through its role's states, and yields each one's name and the link to test in it."""
 REFILL_S = 8.0  # Seconds in which the burst allowance refills completely.
 LATE_HELLO_S = 7.0  # Delay of a HELLO that is late but within the handshake timeout.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
@@ -27,7 +27,6 @@ from reference_nodes.text.prompt.domains import retention_of
 from reference_nodes.text.request import Request
 from reference_nodes.text.thread_pools import pool_for, run_in_pool
 
-Result = TypeVar("Result")
 MAX_STORED_BODY = 16 << 20
 """Maximum request size in bytes for storing its input. For larger requests, only the output items are stored."""
 
@@ -97,5 +96,5 @@ def _keys_for(api_key: str, cache_salt: str | None) -> Callable[[str], Key]:
     return partial(Key, current_caller.get(), sha256(compact({api_key: cache_salt})).digest())
 
 
-async def _compute(size: int, work: Callable[[], Result]) -> Result:
+async def _compute[Result](size: int, work: Callable[[], Result]) -> Result:
     return work() if size <= SHORT_BYTES else await run_in_pool(pool_for(size), work)

@@ -15,13 +15,12 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from reference_nodes.callers.shares import FairThreads
 
 log = logging.getLogger("dsdp.http")
 
-Result = TypeVar("Result")
 WORKER = Path(__file__).with_name("worker.py")
 MIN_CPU_S, MAX_CPU_S = 2.0, 8.0
 """Minimum and maximum CPU time limit for one parse, in seconds."""
@@ -38,14 +37,14 @@ class ParserProcess:
         self._thread = FairThreads(1)
         atexit.register(self.close)
 
-    async def in_turn(self, work: Callable[..., Result], *arguments: Any) -> Result:
+    async def in_turn[Result](self, work: Callable[..., Result], *arguments: Any) -> Result:
         """Run ``work``, which uses :meth:`call`, in a dedicated thread outside Trio's shared thread limit.
 
         If the caller is cancelled while queued, ``work`` does not start.
         """
         return await self._thread.run(work, *arguments)
 
-    def call(self, characters: int, function: Callable[..., Result], *arguments: Any) -> Result | None:
+    def call[Result](self, characters: int, function: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call ``function`` in the worker and block. ``characters`` sets the time limit. None: a limit was exceeded."""
         seconds = min(MIN_CPU_S + CPU_PER_CHARACTER_S * characters, MAX_CPU_S)
         with self._lock:
