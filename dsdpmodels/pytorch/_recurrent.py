@@ -10,7 +10,7 @@ A `Route` lists the steps of one forward pass, parents first, and the state chec
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, MethodType
@@ -25,6 +25,8 @@ from dsdpmodels.own._recurrent_cache import Route
 
 FUNCTIONS = {"causal_conv1d_fn": "convolution", "torch_chunk_gated_delta_rule": "delta", "mamba2_chunk_scan": "mamba2"}
 """Names of the replacement `Recurrence` methods, by the function's name in transformers."""
+WRAPPERS = ("causal_conv1d_forward", "mamba2_scan_forward")
+"""Helpers through which layers call those functions. Each is a module whose `forward` encloses the helper's code."""
 
 
 class Recurrence:
@@ -149,17 +151,23 @@ def without_kernels(hf_model: Any) -> None:
 
 
 def _rebind(hf_model: Any, replacement: Callable[[str, Any], Any]) -> None:
-    """Give each module that calls one of `FUNCTIONS` a copy of its `forward` in which that global name is bound to
-    `replacement(name, function)`.
-    """
+    """Give each module that calls one of `FUNCTIONS` a copy of its `forward` that calls its replacement instead."""
     for module in hf_model.modules():
         original = inspect.unwrap(type(module).forward)
-        names: Mapping[str, Any] = original.__globals__
-        if changed := {
-            name: replacement(name, names[name]) for name in FUNCTIONS if name in original.__code__.co_names
-        }:
-            patched = FunctionType(
-                original.__code__, {**names, **changed}, None, original.__defaults__, original.__closure__
-            )
-            patched.__kwdefaults__ = original.__kwdefaults__
+        if (patched := _rebound(original, replacement)) is not original:
             module.forward = MethodType(patched, module)
+
+
+def _rebound(function: Any, replacement: Callable[[str, Any], Any]) -> Any:
+    """Return a copy of `function` in which each name of `FUNCTIONS` is `replacement(name, function)`, also inside
+    `WRAPPERS`. Returns the function itself if it uses none of them.
+    """
+    names, used = function.__globals__, function.__code__.co_names
+    changed = {name: replacement(name, names[name]) for name in FUNCTIONS if name in used}
+    for name in set(WRAPPERS).intersection(used):
+        changed[name] = _rebound(inspect.getclosurevars(names[name].forward).nonlocals["func"], replacement)
+    if not changed:
+        return function
+    return FunctionType(
+        function.__code__, names | changed, None, function.__defaults__, function.__closure__, function.__kwdefaults__
+    )
