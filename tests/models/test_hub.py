@@ -323,7 +323,7 @@ def test_stored_models_are_listed_and_described(hub: Hub, tmp_path: Path) -> Non
     pull("acme/tiny")
     other = Path(constants.HF_HUB_CACHE) / "models--acme--search"
     shutil.copytree(Path(constants.HF_HUB_CACHE) / "models--acme--tiny", other, symlinks=True)
-    config = next(other.rglob("config.json"))
+    (config,) = other.glob("snapshots/*/config.json")
     config.unlink()
     config.write_text(json.dumps({"architectures": ["BertModel"]}))
     pull("acme/tiny-GGUF")

@@ -54,6 +54,12 @@ def pull_layer(name: str = NAME) -> ModelFiles:
     return obtain_layers(name, lambda files: range(1, 2))
 
 
+@pytest.mark.parametrize("setting", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+def test_a_timeout_of_years_is_accepted(setting, monkeypatch):
+    monkeypatch.setattr(constants, setting, 1_500_000_000)
+    assert (pull(NAME).path / SINGLE_FILE).is_file()
+
+
 def queue_responses(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     """Queue responses for the next matching requests."""
     left = list(answers)

@@ -234,6 +234,7 @@ def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[fl
     monkeypatch.setattr(constants, "ENDPOINT", url)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 300)  # whatever the environment says
     huggingface_hub.set_client_factory(client)
     waits: list[float] = []
     monkeypatch.setattr("dsdpmodels.files._hub.client.sleep", waits.append)

@@ -25,6 +25,8 @@ MAX_ATTEMPTS = 5
 """Consecutive failed requests after which a download is abandoned. Retries wait 1, 2, 4 and 8 seconds."""
 MAX_RETRY_WAIT_S = 600
 """Maximum seconds to wait when the hub asks for a delay. Its rate limits use a five-minute window."""
+MAX_TIMEOUT_S = 86_400
+"""Limit of the hub's configurable timeouts. The HTTP client raises OverflowError for one of over 24 days."""
 EXPIRED_URL_STATUSES = (400, 401, 403, 410)
 """HTTP statuses that storage servers return for an expired signed URL."""
 PLAIN_NAME = re.compile(r"[^./\\][^/\\]*")
@@ -212,7 +214,7 @@ def with_retries[T](name: HubName, request: Callable[[], T], bytes_done: Callabl
     """
     from huggingface_hub import errors
 
-    _check_session()
+    _prepare_session()
     failures, furthest = 0, bytes_done() if bytes_done else 0
     while True:
         try:
@@ -256,10 +258,12 @@ def _retry_after(response: Any) -> int:
     return int(found[1]) if found else 0
 
 
-def _check_session() -> None:
-    """Raise OSError if an environment variable prevents the hub's HTTP client from starting."""
-    from huggingface_hub import get_session
+def _prepare_session() -> None:
+    """Limit the timeouts of the hub's HTTP client. Raise OSError if an environment variable keeps it from starting."""
+    from huggingface_hub import constants, get_session
 
+    for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+        setattr(constants, name, min(getattr(constants, name), MAX_TIMEOUT_S))
     try:
         get_session()
     except ImportError as error:
