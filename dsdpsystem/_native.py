@@ -8,6 +8,7 @@ import platform
 import sys
 
 _BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_UNCHANGED_REFCOUNT
+_MFD_CLOEXEC = 1
 _ARM = (("dotprod", 16, 20), ("i8mm", 26, 13))  # (LLVM feature, getauxval key AT_HWCAP or AT_HWCAP2, bit)
 
 
@@ -35,6 +36,17 @@ def yield_address() -> int:
     else:
         function = ctypes.CDLL(None).sched_yield
     return ctypes.cast(function, ctypes.c_void_p).value or 0
+
+
+def memory_file(name: str) -> int:
+    """Return the descriptor of a new file in memory. Linux only. Raises OSError.
+
+    Portable builds of Python, such as uv's, lack `os.memfd_create`.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def arm_extensions() -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -10,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dsdpsystem._files import extend
+from dsdpsystem._native import memory_file
 
 _DESCRIPTORS = Path("/proc/self/fd")
 
@@ -29,8 +29,8 @@ def scratch_file(content: bytes, size: int = 0) -> Iterator[Path]:
 
 @contextmanager
 def _empty_file() -> Iterator[Path]:
-    if sys.platform == "linux" and hasattr(os, "memfd_create") and _DESCRIPTORS.is_dir():
-        with open(os.memfd_create("gguf"), "rb") as file:
+    if sys.platform == "linux" and _DESCRIPTORS.is_dir():
+        with open(memory_file("gguf"), "rb") as file:
             yield _DESCRIPTORS / str(file.fileno())
     else:
         with tempfile.TemporaryDirectory(prefix="dsdp-") as folder:
