@@ -48,8 +48,8 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
     def agrees(size: int) -> bool:
         batch = rng.choice(tokens, size, replace=False)
         batch[::REPEAT_STRIDE] = batch[-1]
-        batch = rng.permutation(batch).tolist()
-        return all(row.tobytes() == expected[token] for token, row in zip(batch, compute(batch), strict=True))
+        shuffled = rng.permutation(batch).tolist()
+        return all(row.tobytes() == expected[token] for token, row in zip(shuffled, compute(shuffled), strict=True))
 
     return Probed(_smallest_invariant_size(agrees, sizes(most)), _digest(first))
 

@@ -34,7 +34,7 @@ class Pool:
         if slots > (limit := MAX_ROWS // planes // BLOCK * BLOCK):
             raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {limit} here")
         storage = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
-        self.cell = np.dtype(cell).newbyteorder("<")
+        self.cell: np.dtype = np.dtype(cell).newbyteorder("<")
         """The little-endian element dtype for sending state to other machines."""
         self._cells = storage[:, :-1].reshape(len(storage), layers, 2, heads, BLOCK, dim)
         number = np.arange(slots, dtype=np.int32)

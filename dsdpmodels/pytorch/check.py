@@ -103,7 +103,7 @@ def make_chain_probe(model: PathModel, depth: int) -> ComputesChains:
         model.trail.advice = CheckpointHints(np.full(CONTEXT_SLOTS, context[-1] + 1), np.zeros(CONTEXT_SLOTS, bool))
     model.forward(context_slots, context_slots, context_slots, np.tile(context_slots, (CONTEXT_SLOTS, 1)))
     if model.trail is not None:
-        model.trail.checkpoints[context[-1]].length = len(context)  # the state of a few positions stands in for all
+        model.trail.checkpoints[int(context[-1])].length = len(context)  # a few positions' state stands in for all
     rng = np.random.default_rng(3)
 
     def compute(asked: Sequence[Sequence[int]]) -> np.ndarray:

@@ -149,7 +149,7 @@ class _Reader:
         end = self.at + count * np.dtype(NUMBERS[kind]).itemsize
         if end > self._size:
             raise ValueError("the GGUF header is truncated")
-        found = np.frombuffer(self._data[self.at : end], np.dtype(NUMBERS[kind]).newbyteorder("<"))
+        found: np.ndarray = np.frombuffer(self._data[self.at : end], np.dtype(NUMBERS[kind]).newbyteorder("<"))
         self.at = end
         return found
 

@@ -65,7 +65,7 @@ class _Digests:
                 inputs = tuple(digests[each] if isinstance(each, int) else self._leaf(each) for each in node.sources)
                 digest = hash((node.operation, node.kind, node.shape, _parameters(node, factor), inputs))
             digests.append(digest)
-            if index == start or not self.inside.keys().isdisjoint(node.sources):
+            if index == start or any(each in self.inside for each in node.sources):
                 self.inside[index] = digest
         self._skipped = {start, *unshaped}
 
