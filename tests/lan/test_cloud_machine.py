@@ -31,6 +31,7 @@ MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
 """Slow enough for drafts to arrive over a 40 ms link. The rented machine's drafter is worse than the laptop's, because
 either of two equal drafters could be paused.
 """
+LIMIT = "--max-tokens=256"  # The test model never ends a response.
 OUTAGE_S = 60.0
 TOKEN = r"dsdp (?:up|join) (dsdp-join-\S+)\n"
 
@@ -109,7 +110,7 @@ def join(internet: Internet, section: Section, token: str, cloud: Terminal) -> t
 
 def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
     """Send a prompt from the laptop. Return the text and the number of tokens drafted by each node."""
-    answer = json.loads(internet.type("laptop", f"{question} --json").wait_for_exit())
+    answer = json.loads(internet.type("laptop", f"{question} {LIMIT} --json").wait_for_exit())
     return answer["text"], {each["node"]: each["committed"] for each in answer["drafters"]}
 
 
@@ -136,7 +137,7 @@ def check_setup(setup: Setup, folder: Path) -> None:
 def ask_across_outage(internet: Internet, question: str, text: str) -> str:
     notes = internet.folder / "notes"
     redirect = ["sh", "-c", 'exec "$@" 2> "$0"', str(notes)]
-    command = [*internet.command("laptop"), *redirect, *DSDP, *shlex.split(question)[1:]]
+    command = [*internet.command("laptop"), *redirect, *DSDP, *shlex.split(question)[1:], LIMIT]
     request = internet.begun(Streaming(command, internet.environment["laptop"], question))
     request.wait_for_output(r"(\d+ ){10}")
     internet.lan.partition("home", "provider")
