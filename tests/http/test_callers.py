@@ -99,12 +99,14 @@ async def test_each_key_has_its_own_cache_responses_and_usage(tmp_path):
         assert [(await x.post("/v1/responses", json=follow_up)).is_success for x in (bob, ann)] == [False, True]
         path = f"/dsdp/chat/{(await chat(ann, '1 2'))['answer']}"
         await bob.delete(path)
-        assert [(await each.get(path)).status_code for each in (bob, ann)] == [404, 200]
+        assert [(await each.get(path)).status_code for each in (bob, ann)] == [403, 200]
+        owners = f"/dsdp/chat/{(await chat(await site.owner(), '1 2'))['answer']}"
+        assert (await ann.get(owners)).status_code == 403
         for client, sees_usage in ((ann, False), (await site.owner(), True)):
             async with client.stream("GET", "/dsdp/cluster") as events:
                 event = json.loads((await anext(events.aiter_lines())).removeprefix("data: "))
             assert bool(event["usage"]) == sees_usage
-    assert {each["key"] for each in UsageLog(config.identity.directory).summary()} == {"ann", "bob"}
+    assert {each["key"] for each in UsageLog(config.identity.directory).summary()} == {"ann", "bob", "owner"}
 
 
 @in_trio

@@ -99,9 +99,10 @@ def test_the_list_and_search_follow_other_tabs(tab):
     assert other.chats() == []
 
 
-@slow
+@pytest.mark.usual("locks")
 @pytest.mark.parametrize("script", ["", WITHOUT_LOCKS_JS], ids=["locks", "plain HTTP"])
 def test_another_tab_finishes_the_response_of_a_closed_one(site, tab, script):
+    """Only the first tab has the admin key."""
     tab.run_on_load(script)
     other = tab.open().another(script)
     start_long_response(site, tab)

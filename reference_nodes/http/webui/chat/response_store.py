@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import trio
 
-from reference_nodes.callers.caller import Permission, current_caller
+from reference_nodes.callers.caller import NO_KEY_NAME, OWNER_NAME, SHARED_KEY_NAME, Permission, current_caller
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.completion.endpoint import catch_api_error
 from reference_nodes.http.webui.chat.response_buffer import ResponseBuffer
@@ -23,6 +23,8 @@ MAX_RESPONSES = 64
 MAX_DISCARDED = 1024
 """Number of discarded responses whose id is remembered, so that a delayed request cannot start them again."""
 STOPPED = "This response was stopped before it was complete."
+_UNNAMED = {OWNER_NAME, SHARED_KEY_NAME, NO_KEY_NAME}
+"""Callers for whom a response's random id suffices. Only one of a browser's tabs may have the admin key."""
 
 
 class ResponseStore:
@@ -47,13 +49,16 @@ class ResponseStore:
         return name in self._responses
 
     def is_own(self, name: str) -> bool:
-        """Return whether the current caller may read and stop a response. No key may use another's."""
+        """Return whether the current caller may read and stop a response. A named key may use only its own."""
         caller = current_caller.get()
-        return caller.may(Permission.ADMIN) or self._keys.get(name, caller.name) == caller.name
+        names = {self._keys.get(name, caller.name), caller.name}
+        return caller.may(Permission.ADMIN) or len(names) == 1 or names <= _UNNAMED
 
     def find(self, name: str) -> ResponseBuffer:
-        """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
-        if name in self._responses and self.is_own(name):
+        """Return the response with this id. Raises :class:`ApiError` if it is gone, or belongs to another key."""
+        if name in self._responses:
+            if not self.is_own(name):
+                raise ApiError(403, "This response was requested with another key.", code="other_key")
             return self._responses[name][0]
         text = self._discarded.get(name, "The server no longer has this response. It has probably restarted.")
         raise ApiError(404, text, code="answer_gone")

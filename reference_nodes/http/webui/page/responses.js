@@ -23,8 +23,8 @@ const TURN_MS = 2000;
 const readers = new Map(); // by the response's id on the server
 const stopping = new Set();
 
-// A tab without the API key must leave the response to one that has it.
-const isRetryable = (error) => isLost(error) || error.status === 401;
+// A tab without the right API key must leave the response to one that has it.
+const isRetryable = (error) => isLost(error) || error.status === 401 || error.code === "other_key";
 
 // A long chat may have a warning for each of its images.
 const summarize = (warnings) => `Note: ${warnings.slice(-2).join("; ")}${warnings.length > 2 ? ` (and ${warnings.length - 2} more)` : ""}.`;
@@ -252,3 +252,5 @@ export const wakeReaders = () => readers.forEach((reader) => reader.wake());
 onChange(({ messageIds }) => messageIds?.length !== 0 && syncResponses());
 document.addEventListener("visibilitychange", wakeReaders);
 addEventListener("online", wakeReaders);
+// A page in the back/forward cache would keep its locks, and no other tab could take over. It reloads when it returns.
+addEventListener("pagehide", () => readers.forEach((reader) => reader.close()));
