@@ -68,6 +68,7 @@ def released_files(version: str, folder: str, suffix: str) -> dict[str, str]:
         paths = _git("ls-tree", "--name-only", commit, f"{folder}/").decode().split()
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"this checkout has no history with commit {commit}")
+    assert paths, f"{version} has no folder {folder}"
     return {path: _git("show", f"{commit}:{path}").decode() for path in paths if path.endswith(suffix)}
 
 

@@ -43,7 +43,13 @@ PARSED_MESSAGES = (
     "DETACH",
 )
 """The messages whose fields a drafter reads."""
-CERTIFICATE_CASES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
+CERTIFICATE_CASES = (
+    "other-node-id",
+    "other-cluster",
+    "dials-another-node-id",
+    "dials-a-hello-of-another-cluster",
+    "drafter-hello",
+)
 """Cases that check HELLO against a certificate. A guest has none, and trusts the node that served its page."""
 DUPLICATE_LINK_CASES = (
     "twins",
