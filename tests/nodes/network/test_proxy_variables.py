@@ -9,6 +9,7 @@ import pytest
 import trio
 from starlette.responses import Response
 
+from dsdplab.bench.page import _as_owner
 from reference_nodes.http.transport.server import open_listeners, serve_app
 from reference_nodes.network.connect_errors import NoTunnel
 from reference_nodes.network.websocket import _proxy_for
@@ -56,7 +57,7 @@ async def test_random_ranges_match_as_in_curl(monkeypatch):
         for name in ("direct", "proxy"):
             listeners = await open_listeners("127.0.0.1", 0)
             ports[name] = listeners[0].socket.getsockname()[1]
-            nursery.start_soon(serve_app, Response(name), listeners)
+            nursery.start_soon(serve_app, Response(name), listeners, _as_owner)
         monkeypatch.setenv("ALL_PROXY", f"http://127.0.0.1:{ports['proxy']}")
         for _ in range(100):
             nearby = ipaddress.ip_address(0x7F000001 ^ 1 << rng.randrange(32))
