@@ -28,7 +28,7 @@ EXCEPTIONS = {
     # Libraries call these: Trio, vLLM, transformers, and then importlib, http.server, llvmlite, markdown-it, zeroconf.
     "conformance/stalls.py": "start_clock deadline_to_sleep_time *_io_wait",
     "reference_nodes/vllm/*": "*",
-    "dsdpmodels/pytorch/*": "update_indexer convolution mamba2",
+    "dsdpmodels/pytorch/*": "get_compression_tail update_compressed_states convolution mamba2",
     "*": "get_code log_message descr normalizeLink* async_update_records*",
 }
 """For each pattern of files, the names that are used in a way that cannot be seen."""
