@@ -57,6 +57,7 @@ def pull_layer(name: str = NAME) -> ModelFiles:
 @pytest.mark.parametrize("setting", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
 def test_a_timeout_of_years_is_accepted(setting, monkeypatch):
     monkeypatch.setattr(constants, setting, 1_500_000_000)
+    huggingface_hub.get_session().headers["Connection"] = "close"  # Only connecting overflows.
     assert (pull(NAME).path / SINGLE_FILE).is_file()
 
 
