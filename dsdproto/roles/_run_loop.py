@@ -84,6 +84,8 @@ class _Block:
         self.max_tokens = max_tokens
         self.seconds = seconds
         self.cycles: list[Cycle] = []
+        self.elapsed_s: list[float] = []
+        """each cycle's time on the clock, which is less than it reports if its pass had been computed before"""
         self.first_tokens_at = 0.0
         self._bases = [(each.item.session, each.item.prefix) for each in sessions]
 
@@ -98,9 +100,8 @@ class _Block:
         """Return whether another pass fits. Some tokens are left for the first pass of the next block."""
         if not self.active or self.free_tokens <= 2 * (self.plan.depth + 1):
             return False
-        last = self.cycles[-1]
         # The block leaves once the next one's first pass is under way, which is after its draft steps.
-        return now + last.seconds / 2 + last.draft_s < self.first_tokens_at + self.seconds
+        return now + self.elapsed_s[-1] / 2 + self.cycles[-1].draft_s < self.first_tokens_at + self.seconds
 
 
 class RunLoop:
@@ -114,6 +115,7 @@ class RunLoop:
         self._lookups: dict[Hashable, Lookup] = {}
         self._next: _Block | None = None
         self._discarded_s: deque[float] = deque()
+        """the times that the next cycles report at least. Only elapsed ones, or a stall would be passed on forever"""
         self._is_started = False
         """whether the target has started the next pass"""
         self._ended_at: float | None = None
@@ -132,7 +134,7 @@ class RunLoop:
         """Drop the block that was begun for the next job. That costs little, since its rows stay in the KV cache."""
         self._is_started = False
         if self._next is not None:
-            self._discarded_s = deque([cycle.seconds for cycle in self._next.cycles])
+            self._discarded_s = deque(self._next.elapsed_s)
             self._next = None
 
     def run(self, target: Target, items: Sequence[ScoreItem], run: Run) -> tuple[tuple[Walked | str, ...], RunDone]:
@@ -168,7 +170,7 @@ class RunLoop:
             self._pass(target, block, may_go_on)
         if self._is_started and next_work() is None:
             # The pass that has started may be over long before the next job asks for it.
-            self._discarded_s, self._ended_at = deque([block.cycles[-1].seconds]), None
+            self._discarded_s, self._ended_at = deque(block.elapsed_s[-1:]), None
 
     def _pass(self, target: Target, block: _Block, may_go_on: Callable[[], bool]) -> None:
         def goes_on() -> bool:
@@ -194,6 +196,7 @@ class RunLoop:
         if not block.cycles:
             block.first_tokens_at = ended
         block.cycles.append(Cycle(used, seconds, drafted - started, rows))
+        block.elapsed_s.append(ended - started)
 
     def _draft(
         self, target: Target, sessions: list[_Session], plan: RunPlan, max_tokens: int

@@ -228,6 +228,26 @@ def test_a_pass_that_started_between_two_jobs_is_used_or_completed(load, between
     assert between == "release" or target.counters.rows == len(item.prefix) - 1 + target.cached("other", item.prefix)
 
 
+@pytest.mark.parametrize("stalls_at", range(3, 12))
+def test_a_stall_leaves_no_trace_while_the_event_loop_is_slower_than_a_run(load, stalls_at):
+    target, queue, _ = load()
+    executor, item, blocks = executor_of(target, queue), FIRST, []
+
+    def stall():
+        queue.now += 50 * PASS_S * (queue.calls.count("wait") == stalls_at)
+
+    queue.on_wait = stall
+    while item.limit:
+        done = executor.run(run_of(item, seconds=4 * PASS_S))
+        item = item.after(done.walks[0].tokens)
+        blocks.append([cycle.seconds for cycle in done.run.cycles])
+        if done.afterwards is not None:
+            done.afterwards(lambda: None, lambda: None)
+        queue.now += 2 * PASS_S
+    assert max(map(max, blocks)) >= 50 * PASS_S
+    assert blocks[-3:-1] == [[PASS_S] * 5] * 2
+
+
 def test_the_pass_for_drafts_is_prepared_while_they_are_computed(load, files, monkeypatch):
     target, queue, plain = load()
     monkeypatch.setattr(CpuLinear, "samples_on_device", True)
