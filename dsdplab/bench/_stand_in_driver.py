@@ -25,21 +25,28 @@ HANDLE_STEP = 1 << 36
 """Addresses on the device are never accessed, but must not overlap."""
 
 
-class _Queue(threading.local):
-    """What a thread has started since it last waited. No thread has work in two streams at once."""
+class CardSchedule:
+    """The card that all models share. It does one piece of work at a time."""
 
     def __init__(self) -> None:
-        self.done_at = 0.0
-        self.results: list[Callable[[], None]] = []
+        self._lock = threading.Lock()
+        self._busy_until = 0.0
+
+    def reserve(self, seconds: float) -> float:
+        """Add work, and return the `time.perf_counter` at which it ends."""
+        with self._lock:
+            self._busy_until = max(self._busy_until, time.perf_counter()) + seconds
+            return self._busy_until
 
 
 class StandInDriver(Driver):
-    """Each call converts its arguments and releases the GIL as a real one does.
+    """One model's driver. Each call converts its arguments and releases the GIL as a real one does.
 
-    A synchronization spins, as NVIDIA's driver does by default, so it takes a core. Other calls return at once.
+    A synchronization waits for all of the model's work, whichever thread has queued it. It spins, as NVIDIA's driver
+    does by default, so it takes a core. Other calls return at once.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, schedule: CardSchedule) -> None:
         # This C function ignores its arguments, needs no GIL and returns 0, which means success.
         no_op = _address_of(ctypes.pythonapi.Py_IsFinalizing)
         functions = {name: ctypes.CFUNCTYPE(ctypes.c_int, *kinds)(no_op) for name, kinds in SIGNATURES.items()}
@@ -47,19 +54,18 @@ class StandInDriver(Driver):
         self.version = MIN_DRIVER_VERSION
         self._handles = count(HANDLE_STEP, HANDLE_STEP)
         self._pinned: dict[object, np.ndarray] = {}
-        self._queue = _Queue()
-        self._lock = threading.Lock()
-        self._busy_until = 0.0
+        self._schedule = schedule
+        self._done_at = 0.0
+        self._results: list[Callable[[], None]] = []
         self._spin_until = _compile_spin()
 
     def occupy(self, seconds: float) -> None:
         """Let the work that was just queued take this long. All models share one card, so it may have to wait."""
-        with self._lock:
-            self._queue.done_at = self._busy_until = max(self._busy_until, time.perf_counter()) + seconds
+        self._done_at = self._schedule.reserve(seconds)
 
     def defer(self, write_results: Callable[[], None]) -> None:
-        """Call a function while this thread next waits for the card, in place of the kernels that were just queued."""
-        self._queue.results.append(write_results)
+        """Call a function during the next wait for the card, in place of the kernels that were just queued."""
+        self._results.append(write_results)
 
     def call(self, name: str, *arguments: Any) -> None:
         super().call(name, *arguments)
@@ -75,11 +81,10 @@ class StandInDriver(Driver):
             del self._pinned[arguments[0]]
 
     def _wait(self) -> None:
-        queue = self._queue
-        results, queue.results = queue.results, []
+        results, self._results = self._results, []
         for write_results in results:
             write_results()
-        self._spin_until(round(queue.done_at * 1e9))
+        self._spin_until(round(self._done_at * 1e9))
 
 
 def _address_of(function: Any) -> int:

@@ -14,7 +14,7 @@ from unittest import mock
 
 import numpy as np
 
-from dsdplab.bench._stand_in_driver import CARD, StandInDriver
+from dsdplab.bench._stand_in_driver import CARD, CardSchedule, StandInDriver
 from dsdpmodels.base import Draws
 from dsdpmodels.engines import _own
 from dsdpmodels.files.models_store import ModelFiles
@@ -41,9 +41,9 @@ FIRST_TOKEN, NUM_STATES = 300, 4093
 class StandInGpu(CudaBackend):
     """The backend of one model. The first value of a hidden state is a *state*, which selects the next token."""
 
-    def __init__(self, driver: StandInDriver, pass_s: float, is_drafter: bool = False) -> None:
-        super().__init__(CARD, driver)
-        self._driver = driver
+    def __init__(self, schedule: CardSchedule, pass_s: float, is_drafter: bool = False) -> None:
+        self._driver = StandInDriver(schedule)
+        super().__init__(CARD, self._driver)
         self._pass_s = pass_s
         rng = np.random.default_rng(0)
         tokens = FIRST_TOKEN + rng.permutation(NUM_STATES)
@@ -159,11 +159,11 @@ class _Head(DeviceLinear):
 def main(arguments: Sequence[str]) -> int:
     """Run the command line that follows the two times."""
     pass_s, step_s = (float(each) / 1e3 for each in arguments[:2])
-    driver = StandInDriver()
+    schedule = CardSchedule()
 
     def build(files: ModelFiles, *given: Any) -> Any:
         is_drafter = files.gguf is not None and files.gguf.name.startswith("draft")
-        backend = StandInGpu(driver, step_s if is_drafter else pass_s, is_drafter)
+        backend = StandInGpu(schedule, step_s if is_drafter else pass_s, is_drafter)
         return loader.build(files, *given, backend=backend)  # type: ignore[misc]
 
     with mock.patch.object(_own, "build", build):

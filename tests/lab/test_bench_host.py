@@ -1,5 +1,6 @@
 """`dsdp bench host` and its stand-in GPU."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -10,7 +11,7 @@ import trio
 
 from dsdplab.bench._host import DRAFTED, PLAIN, WIDTHS, bench_host, host_text
 from dsdplab.bench._published import Header
-from dsdplab.bench._stand_in_driver import StandInDriver
+from dsdplab.bench._stand_in_driver import CardSchedule, StandInDriver
 from dsdplab.bench._stand_in_gpu import ACCEPTANCE, StandInGpu
 from dsdplab.bench.gpu.model import PUBLISHED_MODEL, write_model
 from dsdpmodels.compute import Compute
@@ -28,11 +29,11 @@ COMPUTE = Compute("own", "cpu", cache_tokens=1024, max_context=512)
 
 @pytest.mark.slow
 def test_the_stand_in_samples_what_its_logits_imply_and_its_drafter_agrees_at_the_stated_rate(monkeypatch, tmp_path):
-    header, driver = Header.published(PUBLISHED_MODEL), StandInDriver()
+    header, schedule = Header.published(PUBLISHED_MODEL), CardSchedule()
     path = str(write_model(tmp_path / "model.gguf", replace(header, layers=header.layers[:1]).resize(WIDTHS, SIZE)))
-    monkeypatch.setattr(_own, "build", partial(loader.build, backend=StandInGpu(driver, 0.0)))
+    monkeypatch.setattr(_own, "build", partial(loader.build, backend=StandInGpu(schedule, 0.0)))
     verifier = load_verifier(path, compute=COMPUTE).executor
-    monkeypatch.setattr(_own, "build", partial(loader.build, backend=StandInGpu(driver, 0.0, is_drafter=True)))
+    monkeypatch.setattr(_own, "build", partial(loader.build, backend=StandInGpu(schedule, 0.0, is_drafter=True)))
     drafter = load_drafter(path, path, compute=COMPUTE).executor
     sampling = contract((1,), 1, (1, bytes(32)), temperature=0.8, top_k=40, seed=1).sampling
     first = ScoreItem("drafted", (301, 302), (), (), sampling, (), 250)
@@ -48,16 +49,21 @@ def test_the_stand_in_samples_what_its_logits_imply_and_its_drafter_agrees_at_th
     assert accepted.sum() / np.minimum(accepted + 1, drafts).sum() == pytest.approx(ACCEPTANCE, abs=0.07)
 
 
-def test_the_stand_in_driver_waits_for_all_queued_work(monkeypatch):
-    driver, events = StandInDriver(), []
+def test_the_stand_in_driver_waits_for_its_models_work_from_any_thread(monkeypatch):
+    schedule, events = CardSchedule(), []
+    driver, other = StandInDriver(schedule), StandInDriver(schedule)
     monkeypatch.setattr("time.perf_counter", lambda: 100.0)
     monkeypatch.setattr(driver, "_spin_until", events.append)
+    other.occupy(4.0)
+    other.defer(lambda: events.append("the other model's results"))
     driver.occupy(2.0)
     driver.defer(lambda: events.append("results"))
     driver.occupy(1.0)
+    other.occupy(8.0)
     assert not events
-    driver.call("cuStreamSynchronize", 0)
-    assert events == ["results", 103 * 10**9]
+    with ThreadPoolExecutor() as pool:
+        pool.submit(driver.call, "cuStreamSynchronize", 0).result()
+    assert events == ["results", 107 * 10**9]
 
 
 @pytest.mark.slow
