@@ -61,15 +61,20 @@ def test_independent_pulls_of_one_name_are_refused_until_the_next_pull(machine, 
     def texts(model="coder"):
         return {text_of(each, model) for each in (one, two)}
 
+    def rivals(node):
+        record = live_settings(read_table(node_dir(node.home))).get("coder")
+        return record and record.rivals
+
     one, two = machine("--model", write_scripted_model(tmp_path / "one/chat", ["First"]), *OPTIONS), machine(*OPTIONS)
     dsdp(one, "pull", write_scripted_model(tmp_path / "one/coder", ["One"]))
     one.start()
     for name in ("coder", "chat"):
         dsdp(two, "pull", write_scripted_model(tmp_path / "two" / name, ["Two"]))
     two.start()
+    until(lambda: rivals(one) and rivals(two))  # An earlier request would load a copy, which `dsdp rm` then keeps.
     until(lambda: texts() == {404})
     message = post(one, "/v1/completions", model="coder", prompt="x").json()["error"]["message"]
-    digests = [each["weights"][:12] for each in live_settings(read_table(node_dir(one.home)))["coder"].rivals]
+    digests = [each["weights"][:12] for each in rivals(one)]
     assert len(set(digests)) == 2 and all(digest in message for digest in digests)
     until(lambda: {"model-files-differ", "name-conflict"} <= set(get(two, "/health").get("problems", ())))
     assert texts("chat") == {"First"}, "a new machine must not change the default model"
