@@ -22,6 +22,7 @@ from tests.support.tiny_llama import SMALL, write_model
 SAMPLING = contract((1,), 1, (1, bytes(32)), temperature=0.9, top_k=20, top_p=0.9, seed=3).sampling
 FIRST = ScoreItem("s", (1, 2, 3), (), (), SAMPLING, (), 40)
 PASS_S = 1.0
+STALL_S = 50.0
 
 
 class HostQueue(PassQueue):
@@ -228,24 +229,36 @@ def test_a_pass_that_started_between_two_jobs_is_used_or_completed(load, between
     assert between == "release" or target.counters.rows == len(item.prefix) - 1 + target.cached("other", item.prefix)
 
 
-@pytest.mark.parametrize("stalls_at", range(3, 12))
-def test_a_stall_leaves_no_trace_while_the_event_loop_is_slower_than_a_run(load, stalls_at):
+def pass_times_with_a_stall(load, stalls_at, run_s, loop_s):
+    """Return the reported times of each block's passes. The event loop sends each job `loop_s` too late."""
     target, queue, _ = load()
     executor, item, blocks = executor_of(target, queue), FIRST, []
 
     def stall():
-        queue.now += 50 * PASS_S * (queue.calls.count("wait") == stalls_at)
+        queue.now += STALL_S * (queue.calls.count("wait") == stalls_at)
 
     queue.on_wait = stall
     while item.limit:
-        done = executor.run(run_of(item, seconds=4 * PASS_S))
+        done = executor.run(run_of(item, seconds=run_s))
         item = item.after(done.walks[0].tokens)
         blocks.append([cycle.seconds for cycle in done.run.cycles])
         if done.afterwards is not None:
             done.afterwards(lambda: None, lambda: None)
-        queue.now += 2 * PASS_S
-    assert max(map(max, blocks)) >= 50 * PASS_S
+        queue.now += loop_s
+    return blocks
+
+
+@pytest.mark.parametrize("stalls_at", range(3, 12))
+def test_a_stall_shortens_only_its_own_run(load, stalls_at):
+    blocks = pass_times_with_a_stall(load, stalls_at, run_s=4 * PASS_S, loop_s=2 * PASS_S)
+    assert max(map(max, blocks)) >= STALL_S
+    assert sum(len(block) < 5 for block in blocks[:-1]) <= 1
     assert blocks[-3:-1] == [[PASS_S] * 5] * 2
+
+
+def test_runs_of_one_pass_report_a_stall_at_most_twice(load):
+    blocks = pass_times_with_a_stall(load, 5, run_s=PASS_S / 4, loop_s=0)
+    assert blocks == [[PASS_S]] * 4 + [[STALL_S + PASS_S]] * 2 + [[PASS_S]] * 34
 
 
 def test_the_pass_for_drafts_is_prepared_while_they_are_computed(load, files, monkeypatch):
